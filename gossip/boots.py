@@ -34,7 +34,11 @@ class BootVerifier:
         self._later_boots: dict[NodeId, Boot] = {}
 
     def accept_claim(self, claim: Alive, sender: NodeId, now: float) -> bool:
-        """Return True if a claim with a newer incarnation may be applied. Otherwise ping the member to verify it."""
+        """Decide whether an Alive claim with a newer incarnation may be applied now.
+
+        It may not if another node says that a live member has restarted, because a false report would silence that
+        member. The claim is then kept as a rumour, and the member is pinged to confirm it.
+        """
         known = self._core.table.members.get(claim.id)
         if known is None or known.state not in LIVE or claim.boot <= known.boot or sender == claim.id:
             self.record_boot(claim.id, claim.boot, sender)
@@ -54,8 +58,10 @@ class BootVerifier:
             self._hearsay.add(node)
 
     def find_correction(self, sender: NodeId, packet: Packet, now: float) -> Member | None:
-        """Return a corrected entry for the sender if the packet proves that the boot known here is too high. Call it
-        before reading the packet's messages.
+        """Return a corrected entry for the sender if its packet proves that this node knows too high a boot for it.
+
+        A lower boot (restart number) is believed only if the known one was merely reported by others, or if the sender
+        has been dead or departed for some time. Otherwise return None. Call it before reading the packet's messages.
         """
         known = self._core.table.members.get(sender)
         consistent = packet.incarnation >> 32 == packet.boot  # see `first_incarnation`
@@ -67,8 +73,10 @@ class BootVerifier:
         return Member(sender, packet.boot, packet.incarnation, MemberState.ALIVE, packet.address, known.meta, now)
 
     def pop_confirmed_rumour(self, sender: NodeId, packet: Packet) -> Alive | None:
-        """Return the rumour that this packet proves true, if it is newer than the known state. Call it before
-        reading the packet's messages.
+        """Remove and return another node's report that the sender has restarted, if the sender's packet confirms it.
+
+        Returns None if there is no such report, or if its boot is known already. From now on, the sender's boot no
+        longer counts as hearsay. Call it before reading the packet's messages.
         """
         self._hearsay.discard(sender)
         rumour = self._rumours.get(sender)
@@ -79,8 +87,10 @@ class BootVerifier:
         return rumour if new else None
 
     def on_own_boot_reported(self, boot: Boot, sender: NodeId, now: float) -> None:
-        """Record the latest boot of this node that another member knows. A timer gives the others time to report
-        theirs.
+        """Record which boot of this node another member knows.
+
+        If it is later than the running boot, `check_own_boot` is scheduled, after a pause in which the other members
+        can report theirs.
         """
         core = self._core
         if boot <= core.own.boot:
@@ -91,11 +101,11 @@ class BootVerifier:
             core.timers.set(("own boot", ""), now + core.config.probe_interval)
 
     def check_own_boot(self, now: float) -> None:
-        """Report a conflict if more than half of the other live members know a later boot of this node. The conflict
-        names the largest boot that such a majority has reported or exceeded.
+        """Emit a `Conflict` if more than half of the other live members know a later boot of this node.
 
-        If no other member is live, those that have reported count. They ignore the claims of an earlier boot, so they
-        would never refute their deaths.
+        The conflict names the largest boot that such a majority has reported or exceeded. If no other member is live,
+        the members that have reported a later boot count instead. They ignore the packets of this earlier boot, so they
+        would never become live here.
         """
         core = self._core
         others = [m.id for m in core.table.members.values() if m.state in LIVE and m.id != core.me]
@@ -106,7 +116,7 @@ class BootVerifier:
             core.report_conflict(core.me, (core.own.address,), boots[majority - 1], now)
 
     def forget_member(self, node: NodeId) -> None:
-        """Forget a member whose retention has ended."""
+        """Drop all records about a member that is being removed from the member list."""
         for records in (self._rumours, self._last_query_at, self._later_boots):
             records.pop(node, None)
         self._hearsay.discard(node)

@@ -11,7 +11,7 @@ from operator import attrgetter
 from gossip.identity import NodeId
 
 MIN_MESSAGE_BYTES = 20
-"""The size of the shortest gossip message. A packet with less free space than this is full."""
+"""A lower bound on the size of a gossip message. A packet with less free space than this is full."""
 
 
 @dataclass(slots=True)

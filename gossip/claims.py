@@ -161,10 +161,10 @@ class ClaimHandler:
             core.timers.set(("suspicion", subject), now + core.config.probe_interval, span=core.config.probe_interval)
 
     def apply_record(self, record: MemberRecord, sender: NodeId, now: float) -> None:
-        """Apply one record of a push-pull.
+        """Apply one entry of another node's member list, which has arrived in a push-pull exchange.
 
-        The death of a live member counts as a suspicion, so that one sick node cannot remove others. A member
-        that is unknown or no longer live here is stored as reported.
+        The death of a live member counts only as a suspicion, so that one faulty node cannot remove others. If the
+        member is unknown or no longer live here, its death or leave is stored as reported.
         """
         known = self._core.table.members.get(record.id)
         if known is not None and not is_newer_claim(record.incarnation, record.state, known):
@@ -187,9 +187,9 @@ class ClaimHandler:
             self.apply_suspect_claim(Suspect(record.id, record.boot, record.incarnation, sender), sender, now)
 
     def check_address(self, known: Member, address: str, now: float) -> None:
-        """Compare the reported address with the known one of the same incarnation.
+        """Emit a `Conflict` if a member is reported at another address than the known one, with the same incarnation.
 
-        If they differ, two nodes run with one key. The known node is told about the duplicate, because the two would
+        Two nodes then run with one key. The known node is sent the address of its duplicate, because the two would
         otherwise never meet.
         """
         core = self._core

@@ -13,7 +13,7 @@ from gossip.messages import NEWEST_KIND, Address, BootNumber, Incarnation, Messa
 
 VERSION = 1
 MAX_PACKET = 60 * 1024
-"""The largest gossip packet, in bytes. The transport refuses messages above 64 KiB."""
+"""The size limit of any packet, including a part of a member list. The transport refuses messages above 64 KiB."""
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True):

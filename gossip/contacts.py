@@ -43,7 +43,11 @@ class Contacts:
             core.timers.set(("seek", contact), now)
 
     def start_attempt(self, contact: NodeId, now: float) -> str | None:
-        """Return the address to try now and schedule the next attempt. Pauses double up to the reconnect interval."""
+        """Return the address at which to try a contact now, and schedule the next attempt.
+
+        The pauses double, up to the reconnect interval. If the contact is a live member by now, or has been tried for
+        `SwimConfig.retention`, it is dropped and the result is None.
+        """
         address, expiry, attempts = self._unreached[contact]
         if now >= expiry or self._is_live(contact):
             self.discard(contact)
@@ -69,10 +73,10 @@ class Contacts:
         return min(config.reconnect_interval, config.probe_interval * intervals)
 
     def pick_dead(self) -> tuple[NodeId, str] | None:
-        """Pick one dead member, with probability dead/alive (Serf, reconnect).
+        """Return the id and the address of a random dead member to try again, or None to skip this attempt.
 
-        So the halves of a split mesh meet again soon, while a few members rarely ask for a member that is gone for
-        good.
+        The chance of an attempt is the number of dead members divided by that of live ones, as in Serf. The halves of a
+        split mesh thus meet again soon, while a single member that is gone for good causes little traffic.
         """
         core = self._core
         dead = self._list_dead_members()
@@ -92,7 +96,10 @@ class Contacts:
         self.on_member_died(now)
 
     def on_member_died(self, now: float) -> None:
-        """While a partition heals, schedule a notice to dead members, because about half of them are really alive."""
+        """If a partition is healing, schedule a notice that tells dead members that they are considered dead.
+
+        About half of the members that are declared dead during that time are really alive, and can then refute it.
+        """
         if self.is_partition_healing(now) and ("heal", "") not in self._core.timers:
             self._core.timers.set(("heal", ""), now + self._core.config.probe_interval * self._core.rng.random())
 
@@ -108,8 +115,10 @@ class Contacts:
         return [member for member in self._core.table.members.values() if member.state is MemberState.DEAD]
 
     def list_addresses(self) -> list[tuple[NodeId, str]]:
-        """Return the contacts to save for the next start, sorted: all members that are not forgotten, and the
-        contacts that never answered.
+        """Return the ids and addresses to save for the next start, sorted by id.
+
+        They include the other members and the contacts that never answered, but no node whose key was revoked
+        (`Forget`).
         """
         core = self._core
         addresses = {contact: address for contact, (address, _, _) in self._unreached.items()}

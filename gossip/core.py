@@ -90,10 +90,10 @@ class SwimContext:
         return self.table.members[self.me]
 
     def send(self, to: NodeId, address: str, *parts: bytes) -> None:
-        """Send one packet and fill the room that is left with queued gossip.
+        """Send one packet with the encoded messages `parts`, and fill the room that is left with queued gossip.
 
-        A member that is dead here gets no accusations against others. It may be cut off together with healthy
-        members, and would believe what it is told about them.
+        A receiver that this node considers dead or departed gets no accusations against other members. It may be cut
+        off together with healthy members, and would believe what it is told about them.
         """
         content = list(parts)
         if self.broadcasts:

@@ -44,7 +44,7 @@ class Leave(msgspec.Struct, frozen=True):
 
 
 class Lagged(msgspec.Struct, frozen=True):
-    """The event that the caller has run `Swim.handle` this many seconds late, which lowers this node's local health."""
+    """The event that the caller has run `Swim.handle` this many seconds late, which worsens the local health."""
 
     seconds: float
 

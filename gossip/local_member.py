@@ -48,8 +48,10 @@ class LocalMember:
         core.emit_change(core.own, own.state)
 
     def handle_accusation(self, boot: Boot, incarnation: int, accuser: NodeId, now: float) -> bool:
-        """Handle a claim that this node is suspect, dead or departed. Returns True if the accuser should get the
-        current Alive.
+        """Refute a claim that this node is suspect, dead or departed, unless a newer incarnation has already done so.
+
+        Returns whether the accuser should be sent the current Alive. It is False, and nothing is refuted, if the claim
+        is about another boot or this node is leaving.
         """
         own = self._core.own
         if boot != own.boot or self.leaving:

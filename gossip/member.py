@@ -43,9 +43,9 @@ class Meta(msgspec.Struct, frozen=True):
     Attributes:
         weight: The node's share of the slots, relative to 1.0. A drained node has 0 and owns none.
         roles: The kinds of work that the node does. Empty if it does everything.
-        machine: An id that is equal for nodes which share a file system.
+        machine: Unused; nodes leave it empty. It was meant to be equal for nodes that share a file system.
         protocol: The newest protocol that the node speaks; see `gossip.versions`.
-        plugins: A hash of the node's list of plugins.
+        plugins: Unused; nodes leave it empty. It was meant for a hash of the node's list of plugins.
         ready: Whether the node may own slots.
         http: The advertised "host:port" of its HTTP API.
         join: The advertised "host:port" at which new nodes join.
@@ -55,7 +55,7 @@ class Meta(msgspec.Struct, frozen=True):
             that.
         busy: Whether its event loop has been late recently, so that it should not get the slots of a slow node.
         overloaded: Whether its event loop is so late that submits are throttled.
-        behind: Whether it has yet to catch up after its start, so that it should coordinate no rate key.
+        behind: Whether it has yet to catch up after its start, so that it should not coordinate any shared rate limit.
 
     """
 
@@ -159,9 +159,9 @@ def is_newer_claim(incarnation: int, state: MemberState, known: Member) -> bool:
 
 
 def negotiate_protocol(metas: Collection[Meta], own: int = PROTOCOL) -> int:
-    """Return the protocol that a mesh of this node and these members speaks.
+    """Return the newest protocol version that this node and all these members speak.
 
-    A newcomer that is too old for a member stops before it becomes ready, so it does not count.
+    A member that is not ready, and whose version is too old for another member, is left out: it is about to stop.
     """
     oldest = max((meta.oldest for meta in metas), default=0)
     return min([own, *(meta.protocol for meta in metas if meta.ready or meta.protocol >= oldest)])

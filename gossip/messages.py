@@ -57,7 +57,8 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False)
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """Claims that the member `id` is alive. Every member passes the claim on.
 
-    The member sends it when it starts, when its address or metadata changes, and to refute an accusation.
+    The member sends it when its address or metadata changes, and to refute an accusation. A node that starts
+    introduces itself with `Sync` instead, and the receiver passes that on as an Alive.
     """
 
     id: Id
@@ -80,9 +81,10 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """Claims that the member `id` is dead. Every member passes the claim on.
+    """Claims that the member `id` is dead. A node sends it when its own suspicion of that member expires.
 
-    A node sends it when its suspicion expires. If the member receives it, it answers with a newer Alive.
+    Other nodes do not adopt the claim. They count it as a suspicion by its sender, and pass it on as `Suspect`. If the
+    member itself receives it, it answers with a newer Alive.
     """
 
     id: Id
@@ -91,7 +93,11 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Departed(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """Claims that the member `id` has left on purpose. That member sends it, others pass it on, and none answers."""
+    """Claims that the member `id` has left on purpose. Other members pass the claim on.
+
+    The member sends it when it leaves. Another node sends it when the operator retires a dead member. If the member is
+    still running, it refutes the claim with a newer Alive.
+    """
 
     id: Id
     boot: BootNumber

@@ -104,7 +104,10 @@ class Prober:
         self.retry_ping(now)
 
     def retry_ping(self, now: float) -> None:
-        """Ping again. The pings are spread evenly up to the verdict, even if local health has delayed it."""
+        """Ping the target of the running probe again, and schedule the next ping unless this is the last.
+
+        The pings are spread evenly over the rest of the probe's time, which is longer while the local health is poor.
+        """
         core = self._core
         probe = self._probe
         target = None if probe is None else core.table.members.get(probe.target)
@@ -120,8 +123,10 @@ class Prober:
         self._core.send(target.id, target.address, ping, *self.encode_accusation(target))
 
     def fail_probe(self, now: float) -> None:
-        """Accuse the target, because the interval has ended without an Ack. If the helpers did not even send a
-        Nack, the fault may be here, and local health gets worse.
+        """End a probe that has had no Ack in time: suspect its target, and start the next probe.
+
+        A helper that has not even sent a Nack suggests that the fault is here, and worsens the local health. The target
+        is not suspected while this node's own timers are persistently late.
         """
         core = self._core
         probe = self._probe

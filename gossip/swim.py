@@ -280,7 +280,10 @@ class Swim:
                 self._fire_timer(timer, now)
 
     def _postpone_timer(self, timer: Timer, late: float, now: float) -> None:
-        """Postpone a failure timer that fired late. The answer may have arrived in time, so wait as long again."""
+        """Postpone a timeout that has fired late, and worsen the local health.
+
+        The awaited answer may have arrived while this process was frozen, so it gets time to be read.
+        """
         core = self._core
         config = self._core.config
         core.health.record_lag(late, now)
@@ -393,10 +396,10 @@ class Swim:
 
 
 def _strip_claims(message: Message) -> Message:
-    """Strip the claims from a message that comes from an earlier boot of its sender.
+    """Return a message from an earlier boot of its sender without its outdated claims about members.
 
-    The message still gets its answer. So a node that was restored from a backup learns that a later boot
-    existed. Raises Malformed if the message is a claim.
+    A `Sync` loses its records but is still answered, so that a node that was restored from a backup learns that a later
+    boot existed. Raises Malformed if the whole message is a claim.
     """
     match message:
         case Alive() | Suspect() | Dead() | Departed():

@@ -46,8 +46,9 @@ class MemberTable:
         self._others.remove(member)
 
     def next_probe_target(self) -> Member | None:
-        """Pick the next member, round robin over a list that is shuffled after each round. So each live member is
-        probed within 2n-1 probes.
+        """Return the next live member to probe, or None if there is none.
+
+        The members take turns, in an order that is shuffled after each round.
         """
         for _ in range(len(self._others) + 1):
             if self._next >= len(self._others):

@@ -12,7 +12,7 @@ class Timer(NamedTuple):
     """A pending timer. Timers are ordered by their due time, and then by the order in which they were set.
 
     Attributes:
-        span: The number of seconds for which the timer was set.
+        span: For a timer that waits for a member's answer, the number of seconds for which it was set. Otherwise 0.
         postponed: Whether it has fired late once, and was therefore set again.
 
     """

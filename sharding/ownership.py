@@ -173,8 +173,7 @@ class Ownership:
         """Return when `node` came back, if it must have claimed the slot while it was partitioned. Otherwise None.
 
         That is the case if the node was dead until just now, while most replicas of the slot, including this node,
-        stayed. After a one-way partition two nodes may see each other like this, so `should_reclaim_slot` returns True
-        only once per return.
+        stayed alive.
         """
         member = self.members.get(NodeId(node))
         if member is None or not self.damping.count_deaths(member.id, now) or self._is_node_stable(member.id, now):
@@ -187,8 +186,10 @@ class Ownership:
         return member.since if self.me in owners and 2 * len(stayed) > len(owners) else None
 
     def should_reclaim_slot(self, slot: int, node: str, now: float) -> bool:
-        """Check whether this node, the former steward, should claim the slot again because the largest claim was
-        made by a partitioned node.
+        """Decide whether this node, the former steward, should take the slot back from a node that was partitioned.
+
+        A True result is recorded, and given only once for each slot and each return of `node`. After a one-way
+        partition, each of two nodes may think that the other was cut off, and they would otherwise outbid each other.
         """
         returned_at = self.detect_isolated_claim(slot, node, now)
         if self.leaving or returned_at is None or self._reclaimed.get(slot) == (node, returned_at):
@@ -204,7 +205,10 @@ class Ownership:
 FLAP_WINDOW = 600.0
 """How many seconds a node's death is remembered when deciding whether the node is flapping."""
 FLAP_BACKOFF_FACTOR = 4.0
-"""Each further death multiplies the time until a node gets its slots back by this: 10, 40, 160 s by default."""
+"""Each further death multiplies the time until a node gets its slots back by this factor.
+
+`MIN_FLAP_DELAY` and `FLAP_WINDOW` bound the result, so by default the times are 10, 40, 300 and 600 seconds.
+"""
 MIN_FLAP_DELAY = 300.0
 """The shortest time that a flapping node must stay alive before it gets its slots back, in seconds."""
 FLAP_THRESHOLD = 3
@@ -253,7 +257,7 @@ MERGE_TIME = 30.0
 
 
 class RegionTracker:
-    """What this node sees of all regions.
+    """Tracks which regions are reachable from this node, and when others may take over the tasks of a dead one.
 
     Attributes:
         own: The region of this node.
@@ -309,7 +313,7 @@ class RegionTracker:
         return sorted(returned | (self.known - self.answering))
 
     def list_silent_since(self, changed_at: float) -> list[str]:
-        """List the regions that do not answer, and may have stopped before a change of that time had reached them."""
+        """List the regions that do not answer, and that may have missed a change made at the time `changed_at`."""
         silences = {region: self.find_silence_time(region) for region in sorted(self.known)}
         return [region for region, since in silences.items() if since is not None and since < changed_at + MERGE_TIME]
 

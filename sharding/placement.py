@@ -183,12 +183,15 @@ def _rank_nodes_for_slot(columns: Iterable[_Column], slot: int) -> list[NodeId]:
 
 
 def rank_nodes(key: str, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """Rank the nodes for any key, the best first; used for a shard's affinity to an executor."""
+    """Sort the nodes by their rendezvous hash for a key, the preferred node first.
+
+    It makes shards with the same `affinity` prefer the same nodes.
+    """
     return sorted(nodes, key=lambda node: xxhash.xxh3_64_intdigest(f"{node}:{key}".encode()), reverse=True)
 
 
 MAX_LOAD_FACTOR = 1.25
-"""`choose_node` gives no node more than this multiple of the mean load.
+"""`choose_node` gives no node more than this multiple of the mean load, rounded up to a whole unit of work.
 
 A smaller value spreads the load more evenly. With a larger one, work runs on its preferred node more often.
 """
@@ -202,7 +205,7 @@ def choose_node(affinity: str, loads: Mapping[NodeId, float]) -> NodeId | None:
         loads: The current load of each node that could do the work.
 
     Returns:
-        The most preferred node that stays within `MAX_LOAD_FACTOR` of the mean load, or None if there are no nodes.
+        The most preferred node whose load stays within the limit of `MAX_LOAD_FACTOR`, or None if there are no nodes.
 
     """
     if not loads:

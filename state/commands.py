@@ -28,7 +28,7 @@ class Pause(Command, frozen=True):
         quarantine: The reason, if the steward pauses the task because it keeps crashing its worker.
         superseded_by: If the steward pauses the task because another one has the same name, the id of that other task,
             which keeps the name.
-        is_equal: Whether that other task has the same definition, so that no change has lost.
+        is_equal: Whether that other task has the same definition, so that pausing this one discards no user's change.
 
     """
 
@@ -43,7 +43,7 @@ class NoteDuplicate(Command, frozen=True):
 
     Attributes:
         task: The id of the superseded task.
-        is_equal: Whether it has the same definition, so that no change has lost.
+        is_equal: Whether it has the same definition, so that superseding it discards no user's change.
 
     """
 
@@ -89,8 +89,8 @@ class Undelete(Command, frozen=True):
     """Brings a deleted task back, because it is restored, moved back, or submitted again under its name.
 
     Attributes:
-        cancelled_at: The revision of the task's last cancel before the deletion, which applies again. None if the task
-            is submitted again.
+        cancelled_at: The revision of the task's last cancel before the deletion, which applies again. -1 if there was
+            no cancel, and None if the task is submitted again.
         paused: Whether the restored task is paused. It is ignored if `cancelled_at` is None.
 
     """
@@ -101,7 +101,10 @@ class Undelete(Command, frozen=True):
 
 
 class FailWaiting(Command, frozen=True):
-    """Fails the first run of tasks that still wait for it. A steward writes it, and only as a bulk command."""
+    """Marks tasks as failed whose first run has not started yet.
+
+    Only a steward writes it, and only as a bulk command, which names its tasks in the bitmap `CommandFact.bits`.
+    """
 
     kind = "fail"
     error: str
@@ -161,7 +164,8 @@ class ReplaceSpec(Edit, frozen=True):
         rescheduled: Whether the schedule has changed.
         edited: Whether this counts as an edit of the spec. Otherwise an added generation means that the user has asked
             the task to start over.
-        cursor: The cursor from which the next run continues, if the user has set one.
+        cursor: The cursor from which the next run continues. None clears the cursor, so that all rows are read again.
+            The default, `UNSET`, keeps the cursor unless the task starts over.
         checkpoint_key: The key that encrypts the task's checkpoints. It is set if the edit hides a field of a task that
             was submitted without such a key.
         stream_cursors: For each stream whose cursor is set: its generation, and the cursor for its next run.
@@ -218,7 +222,10 @@ class CommandSites(Command, frozen=True):
 
 
 class RunCommand(Command, frozen=True):
-    """A command about one run. A new run is named after the request's key, so a repeat starts no second run."""
+    """The base class of commands about one run, whose id is `run`.
+
+    The id of a new run is derived from the request's idempotency key, so a repeated request starts no second run.
+    """
 
     run: str
 
@@ -231,7 +238,8 @@ class StartRun(RunCommand, frozen=True):
         accept_sink: Whether to continue with the sinks as they are, although they differ from what the task expects.
         refreshes: For a full refresh, the generation that it begins.
         streams: The names or patterns of the streams that start over.
-        accepted: The new columns that are no longer held back, by table. An empty list stands for a whole table.
+        accepted: The new columns that were kept from the sinks so far and may now be copied, by table. An empty list
+            stands for a whole table.
         targets: If not empty, the run collects only the targets with these ids.
         refreshes_targets: Whether these targets start over.
         reloads_targets: Whether these targets read all rows again, and update them by key.
@@ -367,7 +375,10 @@ def encode_command(
 def encode_bulk_command(
     command: Command, entry: SubmissionFacts, indices: BitMap, *, at_ms: int, who: str = "", node: str = ""
 ) -> CommandFact:
-    """Build the fact of a bulk command. Its revision is above that of all known commands for these tasks."""
+    """Build the fact that stores one command for many tasks of a submission, with their indices as a bitmap.
+
+    Its revision is above that of all known commands for these tasks.
+    """
     known = [earlier.fact for earlier in entry.bulk_commands]
     known += [fact for index, task in entry.tasks.items() if index in indices for fact in task.commands]
     revision = 1 + max((fact.revision for fact in known), default=0)

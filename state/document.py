@@ -1,4 +1,4 @@
-"""Keeps one segment as a CRDT document: a flat map from keys to bytes.
+"""Keeps one segment, a part of a ledger, as a CRDT document: a flat map from keys to bytes.
 
 The client id must be fresh for each process and document. If an id is reused after unsynced writes were lost,
 replicas diverge for ever although their state vectors are equal (measured; y-crdt issue 361).
@@ -138,8 +138,10 @@ class Document:
         return parsed
 
     def close(self) -> None:
-        """Release the library's memory. The library and this object refer to each other, which the garbage
-        collector cannot see.
+        """Release the CRDT library's memory for this document.
+
+        The garbage collector cannot do that: the library and this object refer to each other, in a cycle that it cannot
+        see.
         """
         if self._subscription is not None:
             self._doc.unobserve(self._subscription)

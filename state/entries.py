@@ -73,17 +73,17 @@ def _get_read_cache(_history_id: int) -> dict[EncodedRun, RunFacts]:
 
 
 class RunHistory(Mapping[str, RunFacts]):
-    """The kept runs of a task by id, oldest first. Only `FactIndex` changes them.
+    """The runs of a task that have not been pruned, by id and oldest first. Only `FactIndex` changes them.
 
-    Compaction packs the old runs, and reading one decodes it. So do not walk all runs for each run or request. Use
-    the attributes, or `reversed` with an early exit, or `merge.fold_runs`.
+    Compaction packs old runs, which keeps them in encoded form only, and reading one decodes it. So do not walk all
+    runs for each run or request. Use the attributes, or `reversed` with an early exit, or `merge.fold_runs`.
 
     Attributes:
         newest: The id of the last run; "" if there is none.
         scheduled_times: The distinct `scheduled_ms` of all facts, sorted. It may include some of pruned runs.
         last_load_ms: The highest `load_ms` that any fact has had.
-        late_changes: Counts the facts about the state of a run that came after its end, or after a later run.
-        has_early_retry: Whether a retry has had an id that sorts before that of its origin.
+        late_changes: Counts the `RunFact`s that arrived after their run had ended, or after a later run was known.
+        has_early_retry: Whether a retry has had an id that sorts before that of the run which it continues.
         folds: The cache of `merge.fold_runs`: key -> (the id of the last run that the value includes, the value).
 
     """
@@ -144,9 +144,10 @@ class RunHistory(Mapping[str, RunFacts]):
             self._is_sorted = True
 
     def list_unsettled(self) -> list[tuple[str, RunFacts]]:
-        """List the runs that may need attention, oldest first.
+        """List the id and the facts of each run that may need attention, oldest first.
 
-        All others are *settled*: they have ended, have no successor, and have neither stored nor cleared dead letters.
+        All others are *settled*: they have ended, were not restarted as a new run, and have neither stored nor replayed
+        dead letters.
         """
         return [(name, self[name]) for name in sorted(self._unsettled)]
 
@@ -168,13 +169,19 @@ class RunHistory(Mapping[str, RunFacts]):
         return [run.data for run in self._runs.values() if not isinstance(run, RunFacts)]
 
     def can_pack(self, name: str) -> bool:
-        """Check whether the run is decoded and settled. The newest run is read often, so it stays decoded."""
+        """Check whether a decoded run may be replaced by its encoded form, to save memory.
+
+        It must be settled (see `list_unsettled`), and must not be the newest run, which is read often.
+        """
         return isinstance(self._runs.get(name), RunFacts) and name not in self._unsettled and name != self.newest
 
     # ---- changing
 
     def open_run(self, name: str) -> RunFacts:
-        """Return a run in order to change it. It must not be packed. Creates it if it is new."""
+        """Return a run in order to change it, and mark it as unsettled. Creates it if it is new.
+
+        The run must not be in encoded form; `FactIndex.unpack_run` decodes it.
+        """
         if name not in self._runs:
             self._runs[name] = RunFacts()
             if name > self.newest:
@@ -227,7 +234,10 @@ class RunHistory(Mapping[str, RunFacts]):
 
 @dataclass(slots=True, eq=False)
 class TaskFacts:
-    """The facts about one task, except its spec and a first run that ended without incident."""
+    """The commands, runs and summaries of one task.
+
+    Its spec is not here, and neither is a first run that is recorded only in `SubmissionFacts.outcomes`.
+    """
 
     erased: frozenset[str] = frozenset()
     """Ids of the dead letters that were erased."""
@@ -240,7 +250,7 @@ class TaskFacts:
     """The cached statistics of the task's runs, from which forecasts are made; see `find_past_runs`."""
 
     def collect_letters(self) -> dict[tuple[str, str], LetterFact]:
-        """Return all dead letters by run and id, including those that are no longer listed."""
+        """Return all stored dead letters by run id and their own id, including erased and replayed ones."""
         old = ((key[0], self.old_letters[key]) for key in sorted(self.old_letters))
         new = ((name, run.letters) for name, run in self.runs.list_unsettled() if run.letters)
         return {(name, letter.id): letter for name, by_id in (*old, *new) for letter in by_id.values()}
@@ -287,9 +297,9 @@ class BulkFailure(NamedTuple):
 
 
 class BulkState(NamedTuple):
-    """The combined effect of a submission's bulk commands, as bitmaps of task indices.
+    """The combined effect of a submission's commands for many tasks (`BulkCommand`), as bitmaps of task indices.
 
-    It is valid for the tasks that have no facts of their own. Do not change the bitmaps.
+    It is valid for the tasks that have no `TaskFacts` of their own. Do not change the bitmaps.
 
     Attributes:
         cancelled: The cancelled tasks, including the deleted ones.
@@ -377,9 +387,11 @@ class SubmissionFacts:
     bulk_state: BulkState = NO_BULK_STATE
 
     def add_part(self, segment: SegmentId, key: str, part: SubmitPart) -> None:
-        """Add a part. If two different submits collide, the earlier one provides the metadata and the specs.
+        """Add a `SubmitPart`, which holds the specs of some of the submission's tasks.
 
-        If they have different numbers of tasks, the additional tasks of the longer one remain.
+        If two different submits have used the same name or idempotency key, the conflict is recorded, and the earlier
+        one provides the metadata and the specs. If they have different numbers of tasks, the additional tasks of the
+        longer one remain.
         """
         if not self.parts:
             self.segment = segment
@@ -441,7 +453,7 @@ class SubmissionFacts:
         return [command.fact for command in self.bulk_commands if index in command.bits]
 
     def count_outcomes(self, indices: BitMap) -> dict[str, int]:
-        """Count these tasks by how their first run ended. Covers only bulk outcomes, and counts each task once."""
+        """Count these tasks by the final state of their first run, each task once. Only runs in `outcomes` count."""
         counts: dict[str, int] = {}
         seen = BitMap()
         for outcome in self.outcomes:
@@ -452,8 +464,9 @@ class SubmissionFacts:
         return counts
 
     def find_outcome(self, index: int) -> BulkOutcome | None:
-        """Return how the task's first run ended; the best outcome if there are several. None if no bulk outcome
-        includes the task.
+        """Return the entry of `outcomes` that says how the task's first run ended, or None if there is none.
+
+        If several stewards have recorded the run, succeeded wins over cancelled, and cancelled over failed.
         """
         if index not in self.done:
             return None
@@ -463,7 +476,10 @@ class SubmissionFacts:
         )
 
     def find_failure(self, index: int) -> BulkFailure | None:
-        """Return the bulk failure of the task's first run. None also if another steward has recorded that run."""
+        """Return the failure that a `FailWaiting` command has given the task before its first run began.
+
+        Returns None if there is none, or if a steward has recorded that run nevertheless.
+        """
         if index in self.done or (index in self.tasks and FIRST_RUN in self.tasks[index].runs):
             return None
         for failure in self.bulk_state.failures:
@@ -472,7 +488,10 @@ class SubmissionFacts:
         return None
 
     def list_failures(self, indices: BitMap) -> list[BulkFailure]:
-        """Return the bulk failures, narrowed to these tasks. The tasks must have no runs of their own."""
+        """Return the failures of these tasks that came from `FailWaiting` commands, each with only their indices.
+
+        The tasks must have no runs in a `TaskFacts` of their own.
+        """
         narrowed = (each._replace(bits=(each.bits & indices) - self.done) for each in self.bulk_state.failures)
         return [failure for failure in narrowed if failure.bits]
 

@@ -103,8 +103,8 @@ class AwaitedTaskBatch(NamedTuple):
     """The task batch that a task with `after_batch` waits for, as it was when that task was submitted.
 
     Attributes:
-        cutoff_ms: The task waits for the batch's submissions that were created up to this time. None if too few nodes
-            answered to tell; it then waits for all.
+        cutoff_ms: The task waits for the batch's submissions that were created up to this time. If it is None, the task
+            waits for all of them. That happens if too few nodes answered, or if an edit has set `after_batch`.
         cancelled_ms: A cancel of the batch up to this time came before the submit, and does not affect the task.
 
     """
@@ -159,7 +159,8 @@ class CommandFact(Fact, frozen=True, array_like=True):
         revision: Orders the commands of a task. It is above the revision of all commands that its author knew.
         kind: The `kind` of the command's class in `state.commands`.
         indices: The indices of the tasks in the submission.
-        arguments: The fields of the command, except for `run` and for those with their default value.
+        arguments: The fields of the command, except for `run` and for fields with their default value. The key "author"
+            holds the command's `CommandAuthor`, if it has one.
         run: The id of the run that the command is about, or "".
         bits: A serialized bitmap of the tasks, used instead of `indices`. Such a *bulk command* gives no task facts of
             its own. It pauses, resumes, cancels, deletes, fails, requeues or sets the priority.
@@ -219,7 +220,8 @@ class BoundNames(Fact, frozen=True, array_like=True):
     Attributes:
         columns: The tables and columns that may reach the sinks. A table has an empty list until it is read.
         bound: The names in the task's spec that have matched something in the source, by stream.
-        held_back: The new columns that are kept from the sinks. An empty list stands for a whole table.
+        held_back: The new columns that are kept from the sinks until the user accepts them. An empty list stands for a
+            whole table.
 
     """
 
@@ -314,7 +316,7 @@ def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tup
 
 
 class SinkWrites(Fact, frozen=True, array_like=True):
-    """The combined latest `WriteReport` of several sinks.
+    """How much a task's sinks have written and whether records wait to become visible, from their `WriteReport`s.
 
     Attributes:
         day_bytes: The bytes that the task has written to these sinks in the last 24 hours.
@@ -375,7 +377,7 @@ class TargetTotals(Fact, frozen=True, array_like=True):
 
 
 class Totals(Fact, frozen=True, array_like=True):
-    """The counts and findings of a shard or a run.
+    """What a shard or a run has done: its counts of records and bytes, and the fields and warnings it has found.
 
     Attributes:
         dead: The number of dead letters.
@@ -420,7 +422,7 @@ class Totals(Fact, frozen=True, array_like=True):
         return self.targets is not None and self.targets.succeeded < self.targets.listed
 
     def select_counts(self) -> "Totals":
-        """Return only the totals that grow by addition."""
+        """Return a copy with only the counts of records, bytes, dropped records and changed values."""
         return Totals(self.read, self.written, self.skipped, self.dead, self.bytes, self.drops, changed=self.changed)
 
     def add(self, other: "Totals") -> "Totals":
@@ -497,16 +499,17 @@ class RunFact(Fact, frozen=True, array_like=True):
     """The state of a run, as one steward has recorded it.
 
     Attributes:
-        token: The claim under which that steward held the slot.
+        token: The claim `(epoch, node, boot)` under which that steward held the slot.
         state: One of running, succeeded, partial, failed and cancelled.
-        origin: For a retry, the id of the failed run whose checkpoints it continues from.
+        origin: If the run continues from the checkpoints of a failed or cancelled run, the id under which the sinks
+            know that run. A retry does so, and so may the next run of an incremental task.
         revision: The revision of the task's spec.
         cursor: The new cursor. It is set when the run has succeeded.
         ranges: In range mode, the ranges that the run was to collect.
         published: Whether the rows of the finished shards have been published.
         sink_generation: If the run was stopped because a sink disagrees with the mesh about earlier runs, the newest
             generation in that sink.
-        crashes: How often the task has hung or crashed a worker of its own since its last progress.
+        crashes: How often the task has hung or crashed a worker that ran no other task, since its last progress.
         load_ms: The time that plugins see as `PluginContext.load_time`. It rises from run to run.
         loaded: Set once the rows are published and only the steps remain. A retry of the steps inherits it.
         upstream: If `after` has started the run, the last successful run of each upstream task, by the task's name.
@@ -577,7 +580,7 @@ def make_shard_key(stream: str, shard: str) -> str:
 
 
 def make_publish_key(stream: str) -> str:
-    """Return the key of the shard that publishes a stream. A source cannot use brackets in its keys."""
+    """Return the key of the shard that publishes a stream. It is unique, as a source's keys have no parentheses."""
     return f"{stream}/(publish)"
 
 
@@ -687,7 +690,9 @@ class StreamState(Fact, frozen=True, array_like=True):
 
 
 class RunPlan(Fact, frozen=True, array_like=True):
-    """The plan of a run, which lists its shards. If two stewards have each stored a plan, the lower token counts.
+    """The plan of a run, which lists its shards.
+
+    If two stewards have each stored a plan, the one with the lower `token`, the steward's claim to the slot, counts.
 
     Attributes:
         notes: Values that later runs pass to the source, by name.
@@ -741,7 +746,7 @@ class ShardProgress(Fact, frozen=True, array_like=True):
 
 
 class RunProgress(Fact, frozen=True, array_like=True):
-    """The running shards of a run, by shard key."""
+    """The fact that records the progress of a run's unfinished shards, by shard key, as one steward has seen it."""
 
     shards: dict[str, ShardProgress]
 
@@ -824,7 +829,8 @@ class CarriedState(Fact, frozen=True, array_like=True):
         run: The id of the last of these runs.
         notes: Values that later runs pass to the source, by name.
         fields: The fields that the published runs have found.
-        covered: The parts `[from, to)` of a range that the runs have collected.
+        covered: The parts `[from, to)` of a range that the pruned runs of the whole generation have collected. It is
+            set only in a summary, and there only for the generation's first revision.
         published: The last of these runs that was published, by the id under which the sinks know it.
 
     """
@@ -840,7 +846,7 @@ class CarriedState(Fact, frozen=True, array_like=True):
 
 
 class RunSample(Fact, frozen=True, array_like=True):
-    """The figures of one good run, which are kept after the run is pruned in order to make forecasts.
+    """The figures of one run that ended without an error. They are kept after the run is pruned, to make forecasts.
 
     Attributes:
         dead: The number of dead letters.
@@ -870,10 +876,10 @@ class PrunedRunsSummary(Fact, frozen=True, array_like=True):
         due_ms: The time for which that run was scheduled.
         requested: The final state of each pruned run that a user had asked for, by run id.
         unfinished: Pruned runs whose facts are kept, because they became known late and their end may still arrive.
-        with_letters: The runs whose dead letters are kept, each with the number that are still listed.
-        erased: The ids of kept dead letters that are no longer listed.
+        with_letters: The runs whose dead letters are kept, each with the number that are neither erased nor replayed.
+        erased: The ids of kept dead letters that were erased or replayed.
         states: The number of pruned runs in each final state.
-        totals: The sum of the totals of the good runs.
+        totals: The sum of the totals of the pruned runs that succeeded fully or partially.
 
     """
 
@@ -900,7 +906,7 @@ class PrunedRunsSummary(Fact, frozen=True, array_like=True):
 
 
 class FactFragment(Fact, frozen=True, array_like=True):
-    """One of the `count` pieces of a compressed fact that may be too large for a single envelope."""
+    """One of the `count` pieces of a compressed fact that may be too large for one replicated update (`Envelope`)."""
 
     count: NonNegativeInt
     data: bytes
@@ -1010,7 +1016,10 @@ def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]
 def assemble_fragments(
     waiting: dict[str, dict[int, bytes]], key: str, fragment: FactFragment, kind: type[SplitFact]
 ) -> SplitFact | None:
-    """Add a fragment to `waiting`, and return the whole fact once it is complete. Raises ValueError, DecodeError."""
+    """Add a fragment to `waiting`. Return the whole fact if this was its last missing fragment, and otherwise None.
+
+    The fragments of a complete fact are removed from `waiting`. Raises ValueError or DecodeError if they are damaged.
+    """
     name, _, number = key.rpartition("|")
     received = waiting.setdefault(name, {})
     received[int(number)] = fragment.data

@@ -186,7 +186,10 @@ class FactIndex:
             return _NO_RUNS, ""
 
     def unpack_run(self, runs: RunHistory, name: str) -> list[StoredFact]:
-        """Decode a packed run so that it can change, and return its facts. Empty if the run is not packed."""
+        """Replace a `PackedRun` by its decoded form, so that it can change.
+
+        Returns its encoded facts, which the caller must store again. The list is empty if the run was not packed.
+        """
         if (packed := runs.find_packed(name)) is None:
             return []
         stored = unpack_facts(packed.data)
@@ -204,7 +207,7 @@ class FactIndex:
 
 
 def _add_run_fact(run: RunFacts, parts: list[str], fact: facts.Fact, fragments: dict[str, dict[int, bytes]]) -> None:
-    """Add a fact about one run. Of a kind that may be overwritten, it replaces its author's earlier value."""
+    """Add a fact to a run. A state, a plan or a progress report replaces the earlier one of the same author."""
     author = Writer(parts[4])
     letter_ids = run.writers.setdefault(author, [])
 
@@ -241,7 +244,10 @@ def _is_settled(run: RunFacts) -> bool:
 
 
 def pack_run(runs: RunHistory, name: str, stored: Collection[StoredFact]) -> None:
-    """Replace a decoded run by its stored facts, all of which the index must have accepted."""
+    """Replace a decoded run by a `PackedRun` of its encoded facts, to save memory.
+
+    The index must have accepted all these facts, because they are later decoded without validation.
+    """
     runs.replace_form(name, PackedRun(pack_facts(stored), runs.count_ended_shards(name)))
 
 

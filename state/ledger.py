@@ -139,10 +139,10 @@ class Ledger:
     def write(
         self, author: Writer, facts: Iterable[tuple[str | None, str, model.Fact]]
     ) -> tuple[list[Envelope], list[FactChange]]:
-        """Write facts, given as `(submission, key, fact)`. Returns the envelopes to log and send, and what changed.
+        """Write facts, given as `(submission id, key, fact)`. Each key must name `author` as its writer.
 
-        A fact goes into the segment of its submission, or into the author's open segment if there is none. An author
-        writes only keys that contain its name.
+        Returns the envelopes to log and send, and the key and the value of each fact. A fact goes into the segment
+        (CRDT document) of its submission, or into the author's current segment if the submission has none.
         """
         written: dict[SegmentId, list[tuple[str, bytes]]] = {}
         changes: list[FactChange] = []
@@ -187,7 +187,7 @@ class Ledger:
         self._on_advance(self.slot)
 
     def _open_segment(self, author: Writer) -> SegmentId:
-        """Return the segment that takes the author's new facts. Opens the next one if it has none, or a full one."""
+        """Return the segment (CRDT document) for the author's new facts. Starts one if it has none, or a full one."""
         if (segment := self._open_segments.get(author)) is not None:
             stored_segment = self._segments[segment]
             if stored_segment.bytes < MAX_SEGMENT_BYTES and stored_segment.tasks < MAX_SEGMENT_TASKS:
@@ -262,7 +262,10 @@ class Ledger:
         return self._resolve_keys(stored_segment.document.take_last_update(), segment, envelope.seq).items()
 
     def _resolve_keys(self, parsed: ParsedUpdate, segment: SegmentId | None, seq: int) -> dict[str, bytes]:
-        """Return the keys and values of an update, and record the CRDT entry of each key that may be overwritten."""
+        """Return the keys and values of an update, and record the CRDT entry of each key that may be overwritten.
+
+        An entry that overwrites a fact of an archived submission is left out, and waits in `unresolved`.
+        """
         values: dict[str, bytes] = {}
         for item in parsed.items:
             assert parsed.client is not None
@@ -284,7 +287,10 @@ class Ledger:
         return values
 
     def _pop_entry_key(self, entry: tuple[int, int]) -> str | None:
-        """Return the key of a CRDT entry that is overwritten. None if it is not in memory."""
+        """Remove and return the key of an overwritten CRDT entry `(client, clock)`. None if it is not in memory.
+
+        If the entry belongs to a `PackedRun`, that run is decoded first.
+        """
         # This is rare: a steward writes about a run that another one has ended, or the submission is archived.
         if entry not in self._keys_by_entry:
             for fact in list(self._iter_packed_facts(self.submissions)):
@@ -342,7 +348,10 @@ class Ledger:
         return rows
 
     def _iter_current_facts(self) -> Iterable[tuple[str, bytes]]:
-        """Yield every key once, with its newest value. Erased records, pruned and packed runs are left out."""
+        """Yield every key once, with its newest encoded value.
+
+        Erased dead letters are emptied. Facts that a summary has replaced, or that are in a `PackedRun`, are left out.
+        """
         erased: dict[str | None, set[tuple[int, str]]] = {
             name: {(index, letter) for index, task in submission.tasks.items() for letter in task.erased}
             for name, submission in self.submissions.items()
@@ -405,11 +414,14 @@ class Ledger:
 
     @property
     def packable_runs(self) -> int:
-        """About how many runs the next compaction would pack."""
+        """About how many old runs the next compaction would replace by a `PackedRun`, which takes less memory."""
         return self._index.added_runs
 
     def _pack_old_runs(self) -> None:
-        """Move the facts of settled runs into a `PackedRun` each. The ledger must be compacted."""
+        """Save memory by replacing old runs that need no more attention by a `PackedRun` each.
+
+        Call it only directly after a compaction.
+        """
         self._index.added_runs = 0
         by_run: dict[tuple[int, str], tuple[RunHistory, str, list[str]]] = {}
         for key in self._snapshot_values:
@@ -430,7 +442,11 @@ class Ledger:
         self._keys_by_entry = dict(self._keys_by_entry.items())
 
     def _can_pack_fact(self, key: str) -> bool:
-        """Check whether decoding the stored fact again gives what the index has."""
+        """Check whether a fact may be kept only in encoded form, in a `PackedRun`.
+
+        It may not if decoding it could give another value than the index has: an erasure can change a fact about dead
+        letters, the index may have rejected the fact, or a summary may have replaced it.
+        """
         is_about_letters = key[0] in DEAD_LETTER_KINDS  # an erasure changes these facts
         return not (is_about_letters or key in self._ignored_keys or self._index.is_fact_summarized(key))
 
@@ -502,6 +518,8 @@ class Ledger:
         self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]] | None = None
     ) -> tuple[list[FactChange], list[str]]:
         """Merge another replica's snapshot: take the facts of each author for which the snapshot is ahead.
+
+        This ledger is compacted first.
 
         Args:
             rows: The facts of submissions that the other replica has archived, but that are still in memory here.
@@ -598,7 +616,7 @@ class Ledger:
 
     @property
     def hash(self) -> bytes:
-        """An 8-byte hash of `heads`. Two replicas have the same hash exactly if they hold the same envelopes."""
+        """An 8-byte hash of each author's last sequence number. Replicas with the same envelopes have the same hash."""
         if self._hash is None:
             text = ";".join(f"{author}:{seq}" for author, seq in sorted(self.heads.items()))
             self._hash = hashlib.blake2b(text.encode(), digest_size=8).digest()
@@ -666,7 +684,7 @@ class Ledger:
 
 
 def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int, str]]) -> bytes:
-    """Remove erased records from encoded dead letters, or from a command to replay them.
+    """Return an encoded list of dead letters, or a command to replay them, without the records that were erased.
 
     No node may change another node's fact. So an erasure is a fact of its own, and each replica empties the dead
     letters when it compacts. Replicas stay comparable, because their digests cover envelopes, not values.

@@ -156,7 +156,7 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     duplicates: frozenset[str] = frozenset()
     """The ids of the tasks of the same name that this task has superseded since a user last edited it."""
     cancelled_at: int = -1
-    """The revision of the last cancel, or -1. All runs that were requested up to it are cancelled."""
+    """The revision of the last cancel or deletion, or -1. All runs that were requested up to it are cancelled."""
     deleted: bool = False
     priority: int | None = None
     limits: dict[str, Any] | None = None
@@ -184,11 +184,14 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     adopted_ms: int = 0
     """If the task has taken over a `collect copy --follow`, that copy's creation time, which counts as the task's."""
     normal: frozenset[str] = frozenset()
-    """The runs that the user marked as normal."""
+    """The ids of the runs that the user has marked as normal, so that forecasts accept their unusual figures."""
     abandoned: frozenset[str] = frozenset()
     """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
     checkpoint_key: str = ""
-    """The key that encrypts the task's checkpoints, if an edit has added one. The first such key stays."""
+    """The key that encrypts the task's checkpoints, if an edit has added one.
+
+    The first such key stays. It is used only if the submit has stored no key.
+    """
     home: Home | None = None
     """The root folders and the node to which the task was moved. None if it is still where it was submitted."""
 
@@ -341,7 +344,10 @@ def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact:
 
 
 def _record_edit(state: dict[str, Any], edit: Edit, fact: CommandFact) -> None:
-    """Add an edit to the list in `state`. A user's replacement of the spec settles all conflicts that it knew of."""
+    """Append an `EditRecord` to `state["edits"]`, from which concurrent edits are merged.
+
+    If a user has replaced the whole spec while knowing all earlier edits, these no longer matter and are removed.
+    """
     count = state.get("edit_count", 0)
     is_concurrent = bool(edit.base) and edit.known_edits < count
     if isinstance(edit, ReplaceSpec):
@@ -395,8 +401,9 @@ def _merge_overrides(before: dict[str, Any] | None, changes: dict[str, Any] | No
 def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: CommandFact) -> None:
     """Add the run that a command asks for. A request that is repeated through another node gives only one run.
 
-    Requests are told apart by the hash of their idempotency key, with which the run id ends. A takeover has the hash of
-    the run whose place it takes, so that a client which waits for that run finds it.
+    Requests are told apart by the hash of their idempotency key, with which the run id ends. A run that continues a
+    `collect copy` (`TAKEOVER`) counts separately. It shares the hash of the run whose place it takes, so that a client
+    which waits for that run finds it.
     """
     key_hash = command.run.rpartition("-")[2]
     if TAKEOVER in command.run:
@@ -420,7 +427,10 @@ def pick_shard_outcome(first: EndedShard, second: EndedShard) -> EndedShard:
 
 
 def pick_plan(run: RunFacts) -> RunPlan | None:
-    """Return the plan with the lowest token. None if there is no plan yet."""
+    """Return the plan that counts if several stewards have planned the run: the one with the lowest token.
+
+    Returns None if there is no plan yet.
+    """
     return min(run.plans.values(), key=lambda plan: plan.token, default=None)
 
 
@@ -439,9 +449,10 @@ def find_run_fact(task: TaskFacts, name: str) -> RunFact | None:
 
 
 def fold_runs(task: TaskFacts, step: Callable[..., Value], initial: Value, *args: Hashable, without: str = "") -> Value:
-    """Reduce the kept runs to one value, oldest first. The cost does not depend on their number.
+    """Reduce a task's runs to one value, oldest first. Pruned runs are not included.
 
-    The value of all runs but the newest is cached. It is computed again if one of them changes, or a summary arrives.
+    The value of all runs but the newest is cached, so the cost normally does not depend on their number. It is computed
+    again if one of them changes, or a summary arrives.
 
     Args:
         task: Its runs are reduced.
@@ -535,7 +546,7 @@ def _add_run_states(
 
 
 def merge_live_shards(run: RunFacts) -> dict[str, ShardProgress]:
-    """Return the shards that are still running, by key, each with the fact of the largest token."""
+    """Return the progress of each shard that has not ended, by key. The steward with the largest token counts."""
     result: dict[str, ShardProgress] = {}
     for author in sorted(run.live):
         for key, live in run.live[author].shards.items():
@@ -552,7 +563,7 @@ def sum_totals(run: RunFacts) -> Totals:
 
 
 def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, LetterFact]]:
-    """Return the run id and the dead letter for each one that is neither erased nor replayed, sorted by run and id.
+    """Return `(run id, dead letter)` for each dead letter that is neither erased nor replayed, sorted by run and id.
 
     A dead letter that was replayed successfully leaves the list when the replay is published.
 
@@ -637,7 +648,10 @@ def fold_carried_state(
 
 
 def _iter_carried_state(name: str, run: RunFacts, generation: int, revision: int) -> Iterator[CarriedState]:
-    """Yield the state that one run carries forward, without ranges."""
+    """Yield the `CarriedState` of one run, without `covered`.
+
+    Yields nothing if the run has not started, or belongs to another generation or an earlier revision.
+    """
     fact = pick_run_fact(run.facts)
     if fact is None or fact.generation != generation or fact.revision < revision:
         return
@@ -690,10 +704,10 @@ The key is the id under which the sinks know the run, and the part as text. So a
 
 
 def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:
-    """Return `(run, [from, to))` for every part of a range that a published run of this generation covers.
+    """Return `(run id, [from, to))` for every part of a range that a published run of this generation has collected.
 
-    Several shards may cover one part; then all must have succeeded. A part that a retry completed appears once.
-    The parts of pruned runs have no run.
+    If several shards cover one part, all must have succeeded. A part that a retry completed appears once. The run id is
+    "" for the parts of pruned runs.
     """
     ranges: CoveredRanges = {}
     for carried in (carried for summary in task.summaries for carried in summary.collected):

@@ -49,7 +49,10 @@ class LogReplayer(Generic[LocationT]):
         self._deferred: dict[tuple[int, str], dict[int, tuple[bytes, LocationT]]] = {}
 
     def replay_record(self, data: bytes, location: LocationT) -> None:
-        """Apply one record of the log, or hold it back. Raises BadEnvelope."""
+        """Apply one envelope from the log, and then those that were waiting for it. Raises BadEnvelope.
+
+        The envelope is held back instead if an earlier one of its author is missing.
+        """
         if (name := self._load(data)) is None:
             item = envelope.decode_envelope(data)
             self._deferred.setdefault((item.slot, item.author), {})[item.seq] = (data, location)

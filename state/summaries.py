@@ -66,7 +66,7 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
 
 
 def list_covered_runs(task: TaskFacts, summary: PrunedRunsSummary) -> list[str]:
-    """List the runs of which the summary may replace facts."""
+    """List the ids of the task's runs up to the last that the summary has seen. It may replace facts of only these."""
     last = max(summary.through.values(), default="")
     return [name for name in task.runs if name <= last]
 

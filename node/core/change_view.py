@@ -33,7 +33,7 @@ def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None
 
 
 def collect_mirror_counts(task: LiveTask) -> dict[str, RowCount]:
-    """Return the count of each table's mirror at the latest checkpoint, where it is known."""
+    """Return the `RowCount` of each table's copy at the latest checkpoint of a change stream, where it is known."""
     position = find_change_position(task)
     return {name: state.count for name, state in position.tables.items() if state.count} if position else {}
 
@@ -43,7 +43,10 @@ def is_cancelled(task: LiveTask) -> bool:
 
 
 def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None) -> ChangeStatus | None:
-    """Describe how far the copy is. A cancelled task has neither a lag nor a replication slot."""
+    """Describe the tables and the lag of a task that captures changes. None for other tasks, or before a checkpoint.
+
+    A cancelled task has neither a lag nor a replication slot.
+    """
     if (position := find_change_position(task)) is None:
         return None
 

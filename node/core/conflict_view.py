@@ -11,12 +11,18 @@ from node.spec.problems import redact_value
 from state.merge import DesiredState
 
 MAX_VALUE_LENGTH = 300
-"""The most characters of a lost value that a warning shows. `Task.lost_edits` has the whole value."""
+"""The most characters that a warning shows of a value which a concurrent edit has overridden.
+
+`Task.lost_edits` has the whole value.
+"""
 DISMISS = "`collect task apply FILE` removes this warning, even if the file changes nothing"
 
 
 def redact_urls(value: Any) -> Any:
-    """Mask the user and password of every URL in a lost value, because no edit can remove them from there."""
+    """Mask the user and password of every URL in a value that a concurrent edit has overridden.
+
+    The value is still shown in `Task.lost_edits`, where the user cannot edit the credentials away.
+    """
     if isinstance(value, dict):
         return {key: redact_urls(item) for key, item in value.items()}
     if isinstance(value, list):

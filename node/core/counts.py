@@ -26,10 +26,10 @@ It is not a field of the archive's row, because a new field would change the che
 
 
 def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFacts, bulk: BitMap) -> dict[str, BitMap]:
-    """Split tasks of a submission by their state, without reading any of them. Deleted ones are left out.
+    """Group the indices in `bulk` by the state of their tasks, without reading any task. Deleted ones are left out.
 
-    `bulk` holds the tasks that have no facts of their own and are not live. Only the steward knows which of them are
-    running.
+    `bulk` holds tasks of the submission that have neither facts of their own nor a `LiveTask`. Only the steward knows
+    which of them are running.
     """
     groups = core.scheduler.bulk.get((slot, name), ())
     desired = submission.bulk_state
@@ -50,7 +50,10 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
 
 
 def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tuple[int, int, int]]:
-    """Yield `(ended_ms, tasks, rows written)` for each bulk outcome of these tasks. Each task is counted once."""
+    """Yield `(ended_ms, tasks, rows written)` for each group of these tasks that has ended together in a `BulkGroup`.
+
+    Each task is counted once.
+    """
     uncounted = indices & submission.done
     for outcome in submission.outcomes:
         if not uncounted:

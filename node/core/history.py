@@ -94,7 +94,10 @@ class SubmissionHistory:
         )
 
     def generalize_summaries(self) -> None:
-        """Make the summaries apply to all writers, because each mesh knows the same runs under other writers."""
+        """Make the summaries of pruned runs cover the facts of all writers.
+
+        Another mesh stores the same runs under other writers, and they must count as pruned there too.
+        """
         for task in self.submission.tasks.values():
             late = [name for name in sorted(task.runs) if is_run_pruned(task.summaries, name)]
             task.summaries = tuple(

@@ -26,7 +26,10 @@ class LostCommand(NamedTuple):
 
 
 def knows_command(later: CommandFact, earlier: CommandFact) -> bool:
-    """Check whether the replica that stored `later` had `earlier`, or stored both for one request."""
+    """Check whether the replica that stored `later` already had `earlier`, or stored both for one request.
+
+    If neither command knows the other, they are concurrent.
+    """
     author = decode_author(later)
     node = decode_author(earlier).node
     if not author.node:  # nothing proves that a lower revision was unknown
@@ -51,7 +54,7 @@ def has_concurrent_commands(facts: Sequence[CommandFact]) -> bool:
 
 
 def find_lost_commands(facts: Sequence[CommandFact]) -> Iterator[LostCommand]:
-    """Yield the users' commands of one task that have lost."""
+    """Yield the users' commands of one task that have no effect, because a concurrent command has overridden them."""
     known = [(fact, command) for fact in merge.sort_commands(facts) if (command := decode_command(fact)) is not None]
     desired = merge.merge_commands(facts)
     if desired.deleted:
@@ -85,7 +88,10 @@ def _find_lost_to_deletion(known: Sequence[tuple[CommandFact, Command]]) -> list
 
 
 def _identify_switch(command: Command) -> tuple[Hashable, object] | None:
-    """Return what a command sets and the new value, if the last such command simply overrides the others."""
+    """Return `(setting, new value)` for a command of which only the last one counts, such as pause and resume.
+
+    Returns None for any other command.
+    """
     match command:
         case commands.Pause() | commands.Resume():
             return "paused", command.kind

@@ -55,7 +55,8 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         slots: The number of slots per region, the same on all its nodes. Only the simulator uses fewer than `SLOTS`.
-        concurrency: The number of long jobs that this node runs at once.
+        concurrency: The number of long jobs, such as shards, that this node runs at once. It is also the number of its
+            `Places` for short jobs.
         far_interval: The seconds between digests to a node in another region.
         routine_digests: See `ROUTINE_DIGESTS`. Only the simulator uses fewer, so that its meshes behave like large
             ones.
@@ -81,7 +82,7 @@ class Core:
         client_id: Returns a fresh random 53-bit id.
         sharded: Tells whether the source plugin with a given name splits its runs into shards.
         load_archived: Takes a slot and a submission, and returns the archived facts of that submission, which is live
-            from then on. Returns none if the submission is already in memory, or is not in the archive.
+            from then on. The result is empty if the submission is already in memory, or is not in the archive.
         founded: Whether this node founds the mesh.
         list_enrolled: Lists the nodes on the roster that are not revoked.
 
@@ -213,14 +214,15 @@ class Core:
         return stewards
 
     def count_voters(self, region: str) -> int:
-        """Count the nodes that vote on a slot of the region. Nodes that have just joined count, because they enter
-        the electorate within moments.
+        """Count the nodes that vote on the majority lease of a slot in this region.
+
+        Nodes that have just joined count too, because they become voters within moments.
         """
         replicas = self.ownership.placement.get_replicas(make_slot(region, 0))
         return max(self.leases.electorates.count_voters(region), len(replicas))
 
     def list_remembered_voters(self) -> list[Candidate]:
-        """List the members that this node knows only from its stored electorates.
+        """List the members that this node knows only as stored voters of majority leases, and not from gossip.
 
         After a restart, or after a day, gossip does not list a node that it cannot reach. A node that has stopped in
         good order, or that an operator has forgotten, is left out.
@@ -231,7 +233,7 @@ class Core:
         return [candidate for node, candidate in sorted(voters.items()) if node not in ignored]
 
     def map_node_regions(self) -> dict[NodeId, str]:
-        """Return the region of each node that gossip lists, or that a stored electorate has."""
+        """Return the region of each node that gossip lists, or that is stored as a voter of majority leases."""
         regions = {voter.id: voter.region for voter in self.leases.electorates.list_candidates()}
         return regions | {node: member.meta.region for node, member in self.ownership.members.items()}
 
@@ -243,7 +245,10 @@ class Core:
         return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
 
     def map_stopped_regions(self) -> dict[str, list[NodeId]]:
-        """Map each region whose nodes have all stopped in good order to those that are not drained or forgotten."""
+        """Map each region whose nodes have all stopped in good order to its nodes that still count for majorities.
+
+        These are the nodes that were neither drained nor forgotten.
+        """
         regions = self.map_node_regions()
         absent = group_pairs((regions[node], node) for node in self.list_absent_nodes() if node in regions)
         return {region: nodes for region, nodes in absent.items() if region not in self.ownership.regions.known}
@@ -443,8 +448,9 @@ class Core:
                 self.replicator.handle_message(sender, message, self.now)
 
     def _handle_heads(self, sender: NodeId, slots: dict[int, dict[str, int]], *, answer: bool) -> None:
-        """Send a replica the envelopes that its heads lack. In slots that this node still fetches, also request
-        the envelopes that this node lacks.
+        """Handle a replica's `Heads`, which say which envelopes it has: send it those that it lacks.
+
+        With `answer`, also request the envelopes that this node lacks, except in slots that it has given up.
         """
         self.replication_lag.record_heads(sender, slots, self.now)
         wanted = {slot: heads for slot, heads in slots.items() if self.copies.should_fetch_slot(slot)}
@@ -553,7 +559,9 @@ class Core:
 
     def _load_archived_submissions(self, slot: int, changes: list[FactChange]) -> set[str]:
         """Load archived submissions to which new facts refer, before these are mistaken for facts of a new submission.
-        Returns the keys of the loaded facts, which are never older than the new ones.
+
+        Returns the keys of the loaded facts, which are never older than the new ones. A submission that is neither in
+        memory nor in the archive is added to `orphan_submissions`.
         """
         ledger = self.replicator.ledgers[slot]
         submissions = []

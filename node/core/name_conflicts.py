@@ -32,7 +32,7 @@ from state.replication.messages import Send
 
 CHECK_INTERVAL = 3.0
 """Seconds between two searches for names that another region has not answered about yet."""
-MAX_RECORDED_USES = 1000
+MAX_CLAIMS_PER_QUERY = 1000
 """The most claims in one message. The others follow in the next rounds."""
 
 Name = tuple[str, str]
@@ -82,7 +82,7 @@ class NameConflicts:
                 claims.append(claim)
         other_slot = make_slot(region, get_slot_in_region(slot))
         if claims and (steward := self._find_steward(other_slot)) is not None:
-            self._effects.append(Send(steward, NameQuery(slot, region, claims[:MAX_RECORDED_USES])))
+            self._effects.append(Send(steward, NameQuery(slot, region, claims[:MAX_CLAIMS_PER_QUERY])))
 
     def handle_message(self, sender: NodeId, message: NameQuery | NameReply) -> None:
         if isinstance(message, NameQuery):
@@ -111,9 +111,9 @@ class NameConflicts:
             self._resolve_conflicts(reply.query.slot, reply.claims)
 
     def _resolve_conflicts(self, slot: int, rivals: list[NameClaim]) -> list[NameClaim]:
-        """Pause the slot's tasks that lose against a rival's claim to their name, and note the rivals that lose.
+        """Compare the slot's tasks with another region's claims to their names. Returns the slot's own claims.
 
-        Returns this slot's own claims to these names.
+        A task whose claim ranks behind its rival's is paused. Any other gets a command that notes the duplicate.
         """
         names = self._index_names(slot) if rivals else {}
         claims = []

@@ -122,7 +122,10 @@ class Tally(msgspec.Struct):
         _add_causes(self.warnings, other.warnings.values())
 
     def drop_rare_causes(self) -> None:
-        """Limit the size of a report. If a reason has a value without quotes, each row may be a cause of its own."""
+        """Keep only the `MAX_REPORTED_CAUSES` most common rejections and warnings, to limit the size of a report.
+
+        There can be one cause for each row, if an error text contains the row's value without quotes.
+        """
         self.rejections = {each.cause: each for each in _rank_causes(self.rejections, MAX_REPORTED_CAUSES)}
         self.warnings = {each.cause: each for each in _rank_causes(self.warnings, MAX_REPORTED_CAUSES)}
 
@@ -261,9 +264,11 @@ def choose_listed_batches(headers: Iterable[TaskBatchHeader], limit: int) -> lis
 
 
 def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolled: Iterable[NodeId] = ()) -> bool:
-    """Check that all live nodes have answered, and that no write on two disks can be on missing nodes alone.
+    """Check whether enough nodes have answered to call a task batch finished.
 
-    `enrolled` lists the nodes of the roster that are not revoked.
+    All live nodes must have answered. At most one other node may be missing, and only if its region keeps more than one
+    replica, so that a submit on two disks cannot be on missing nodes alone. `enrolled` lists the nodes of the roster
+    that are not revoked.
     """
     if not all(node in answered for node in core.ownership.get_live_nodes()):
         return False
@@ -354,9 +359,10 @@ def merge_outages(outages: Iterable[BatchOutage], limit: int = MAX_CAUSES) -> li
 
 @functools.lru_cache(maxsize=128)
 def _do_copies_agree(encoded_marks: tuple[bytes, ...], *, exactly: bool) -> bool:
-    """Check that each slot was counted once, with all submissions that its other copies have.
+    """Check that exactly one node has counted each slot, and had all submissions that the slot's other copies have.
 
-    Unless they must agree `exactly`, a copy may have fewer. That is usual while tasks are being submitted.
+    `encoded_marks` holds each node's `TaskBatchReport.marks`. Unless the copies must agree `exactly`, another copy may
+    have fewer submissions, which is usual while tasks are being submitted.
     """
     marks = [mark for data in encoded_marks for mark in _decode_marks(data).items()]
     counted = {slot: mark for slot, mark in marks if mark.is_counted}

@@ -96,7 +96,10 @@ _decode_sorted_options = msgspec.json.Decoder(_SortedOptions).decode
 
 
 class SubmissionRows:
-    """The rows and bitmaps of one submission. It keeps no reference to the facts, which may be archived.
+    """A cache of the states and sort values of one submission's tasks, for lists and counts.
+
+    A task that has facts of its own, is a `LiveTask` or recurs has a `TaskRow`. All others are *bulk tasks*, and only
+    bits in bitmaps. The cache keeps no reference to the facts, which may be archived.
 
     Attributes:
         id_prefix: The id of its tasks, without their index.
@@ -151,7 +154,10 @@ class SubmissionRows:
     # ---- states
 
     def refresh(self, core: Core, ledger: Ledger) -> Iterator[None]:
-        """Read the tasks that have changed. It stays stale if the submission leaves the ledger meanwhile."""
+        """Read the tasks that have changed, and yield after each so that the caller can let other work run.
+
+        `is_stale` stays set if the submission leaves the ledger meanwhile, or while one of its tasks is leased.
+        """
         facts = ledger.submissions[self.submission]
         if self._recurring is None:
             self._recurring = self._find_recurring_tasks(core, ledger)
@@ -174,7 +180,10 @@ class SubmissionRows:
         self.is_stale = bool(self._leased) or any(group.leased for group in groups)
 
     def _find_recurring_tasks(self, core: Core, ledger: Ledger) -> BitMap:
-        """Find the recurring tasks that have no facts yet. They are live only on a steward that has adopted them."""
+        """Find the recurring tasks that have no facts yet, by reading their specs.
+
+        On any node but their steward, nothing else distinguishes them from one-off tasks that wait.
+        """
         facts = ledger.submissions[self.submission]
         unstarted = list(facts.present - facts.done - BitMap(facts.tasks))
         if facts.batch or not unstarted:  # a task batch has no recurring task
@@ -255,7 +264,10 @@ class SubmissionRows:
         return ranking if ranking is not None and ranking.expires_ms > wall_ms else None
 
     def rank_tasks(self, core: Core, ledger: Ledger, key: str) -> Generator[None, None, Ranking | None]:
-        """Group the tasks by their sort value. Returns None if the submission leaves the ledger meanwhile."""
+        """Group the tasks by their sort value, yielding in between so that other work can run.
+
+        Caches and returns the ranking. Returns None if the submission leaves the ledger meanwhile.
+        """
         facts = ledger.submissions[self.submission]
         rankings = self.rankings  # a refresh replaces it, so a ranking of the earlier rows is not kept
         groups: dict[Any, BitMap] = defaultdict(BitMap)
@@ -331,7 +343,10 @@ def _read_row(reader: TaskReader) -> TaskRow:
 
 
 def _read_sort_value(reader: TaskReader, key: str) -> SortValue:
-    """Read the value for a sort key. A lag grows with the time, so it is given as of the epoch, in milliseconds."""
+    """Read a task's value for a sort key, with the time at which it expires.
+
+    A lag grows with time, so its value is the lag minus the current time, in milliseconds. That can be cached.
+    """
     value = reader.read_sort_value(key)
     task = reader.live_task
     if key == "next" and value is not None:

@@ -296,7 +296,7 @@ class TaskReader:
         return f"last run {state}: {reason}" if reason else f"last run {state}"
 
     def _get_final_state(self) -> tuple[str, str | None]:
-        """Return the state and the reason of a task that has no run to do."""
+        """Return the state and the reason of a task that has no run left to do."""
         ended = self._find_last_outcome()
         if self.desired.cancelled_at >= 0 and self.effective.starts_itself:
             return "cancelled", None
@@ -544,7 +544,10 @@ class TaskReader:
         return Run(id=name, state="cancelled" if self.live_task.is_cancelled(request) else "pending")
 
     def is_run_reading(self, name: str) -> bool:
-        """Check whether shards of the run may still read a snapshot. Only the steward knows which have ended."""
+        """Check whether shards of the run may still need the snapshot of its source.
+
+        Only the steward knows which shards have ended. On other nodes, a run that may be open counts as reading.
+        """
         request = self.live_task.find_next_request()
         live = self.live_run
         if self.desired.paused or self.live_task.has_run_ended(name):
@@ -900,7 +903,11 @@ LOST_REGION_GUIDE = 'if it is gone for good, see "When a region is lost for good
 
 
 def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
-    """Say why no node can run the task, now or at its next scheduled time, with a code. Only its steward knows."""
+    """Return why the task cannot run, now or at its next scheduled time, and the `Task.reason_code`.
+
+    No node may be eligible, or a task in `after` may be stopped. Returns None if nothing blocks the task, and on any
+    node but its steward.
+    """
     desired = task.desired
     if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
         return None
@@ -922,7 +929,7 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
 
 
 def explain_waiting_task(core: Core, task: LiveTask) -> str | None:
-    """Say why the task waits for its slot's lease or its home region; None if it does not."""
+    """Say why the task waits for its slot's majority lease or for its home region; None if it does not."""
     if task.run is None:
         if task.id.slot not in core.scheduler.owned_slots:
             return None
@@ -945,7 +952,7 @@ def _explain_unreachable_region(task: LiveTask) -> str:
 
 
 def _explain_missing_lease(core: Core, slot: int) -> str | None:
-    """Say why a task that pauses during a partition cannot run under the lease of its slot; None if it can."""
+    """Say why the slot's majority lease lets no task with `on_partition = "pause"` run now; None if it does."""
     leases = core.leases
     if leases.slot_leases.get_time_left(slot, leases.now) > 0:
         if leases.slot_leases.have_grants_expired(slot, leases.live, leases.now):

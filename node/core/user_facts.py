@@ -83,7 +83,7 @@ def split_submit(
 def build_submit_facts(
     submission: Submission, origin: SubmitOrigin, *, tenant: str, key: str, now_ms: int
 ) -> list[FactWrite]:
-    """Return the facts that create the submission's tasks."""
+    """Return the facts that create the submission's tasks: one `SubmitPart` for each `CHUNK_BYTES` of specs."""
     facts: list[FactWrite] = []
     start = 0
     fits = sum(map(len, submission.specs)) <= CHUNK_BYTES  # the usual case, and much cheaper to check
@@ -168,7 +168,7 @@ def build_bulk_command_fact(
 
 
 def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edit:
-    """Add what this replica knows of the task, so that the edit can be merged with concurrent ones."""
+    """Return the edit with the spec and generation that it starts from, for merging it with concurrent edits."""
     desired = merge.merge_commands(ledger.submissions[submission].list_commands(index))
     spec = apply_spec_changes(ledger.get_spec(submission, index), desired).current
     base = msgspec.json.encode(spec, order="deterministic")
@@ -178,7 +178,7 @@ def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edi
 def build_erase_facts(
     task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str
 ) -> list[FactWrite]:
-    """Return the facts that take these dead letters off the list and delete their records.
+    """Return the facts that erase these dead letters, so that they are no longer listed and their records are deleted.
 
     `key` must be unique, because it becomes part of the keys of these facts.
     """

@@ -30,7 +30,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     target_templates  fills the untrusted values of a target into a source
     target_rules checks a task with `[targets]`
     kept_history lets a reload remove the rows that an earlier version has kept despite `on_delete`
-    write_modes  decides whether a job may write to a destination that has rows
+    write_modes  decides whether a run may write to a destination that has rows
     steps        checks `[[steps]]`
     dependencies orders tasks by their `after`, and finds cycles
     functions    decides which Python functions a task may run

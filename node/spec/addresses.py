@@ -63,7 +63,7 @@ def normalize_address(address: str) -> str:
 
 
 def split_lake_format(address: str) -> tuple[str, str]:
-    """Split `delta:PATH` or `delta+s3://...` into the format and the place. The format is "" for other addresses."""
+    """Split `delta:PATH` or `delta+s3://...` into (format, path or URL). Any other address gives ("", address)."""
     match = re.match(rf"({'|'.join(LAKE_FORMATS)})(?::(?://)?|\+(?=\w+://))(?=.)", address, re.IGNORECASE)
     return (match[1].lower(), address[match.end() :]) if match else ("", address)
 
@@ -81,7 +81,7 @@ def find_url_table(address: str) -> str:
 
 
 def uses_sqlalchemy(address: str) -> bool:
-    """Check whether a URL goes to a third party's driver, which may read any part of it as it likes."""
+    """Check whether a URL is passed to a third party's SQLAlchemy driver, which may find a host in any part of it."""
     system = find_system(address)
     return system is not None and TRAITS[system.source].has_foreign_driver
 
@@ -194,13 +194,16 @@ def _build_format_error(suffix: str, given: str, formats: tuple[str, ...], hint:
 
 
 def choose_change_source(source: Mapping[str, Any]) -> str:
-    """Return the plugin that follows the log of the database that a source reads; "" if there is none."""
+    """Return the name of the change data capture plugin for the database that a source reads; "" if there is none."""
     system = find_system(str(source.get("url")))
     return system.changes if system is not None and system.source == source["plugin"] else ""
 
 
 def has_schemas(table: Mapping[str, Any]) -> bool:
-    """Check whether a source or sink is a database of PostgreSQL or DuckDB. False if only a site knows."""
+    """Check whether the tables of a source or sink are grouped in schemas, as in PostgreSQL and DuckDB.
+
+    Returns False for an SQL source that names a connection of a site, because only the site knows its database.
+    """
     if not get_traits(table).has_dialect:
         return get_traits(table).has_schemas
     if url := str(table.get("connection_url") or table.get("url") or ""):

@@ -89,7 +89,10 @@ _LATE_COMMITS = (
 
 
 def limit_effort(check: Callable[[], T]) -> T:
-    """Call a function that changes no shared state. Raises InvalidSpec if it takes too long."""
+    """Call `check` and return its result. Raises InvalidSpec if it uses more than `MAX_CPU_SECONDS` of CPU time.
+
+    The function may be interrupted at any point, so it must not change shared state.
+    """
     try:
         return call_with_cpu_limit(check, MAX_CPU_SECONDS)
     except CpuLimitExceeded:
@@ -123,7 +126,7 @@ class CheckedSpec(msgspec.Struct, frozen=True):
 
     Attributes:
         data: Its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
-        hints: A warning for each option that was written in an old spelling, or is probably a mistake.
+        hints: A warning for each setting that is valid, but probably a mistake.
         shape: The key of the cached shape by which it has passed; empty after the full check. See `node.spec.shapes`.
 
     """
@@ -224,7 +227,10 @@ class SpecChecker:
         return self.token_tenant is not None or (tenant != DEFAULT and tenant in self.tenants)
 
     def accepts_source(self, sample: TaskSpec, source: PluginTable) -> bool:
-        """Check whether the valid task `sample` also passes with this source, and bind it to its connection."""
+        """Check whether the valid task `sample` would pass with `source` in place of its own, with no error or warning.
+
+        It also adds the plugin and the address of the source's connection to `source`.
+        """
         problems = SpecProblems()
         self._check_table_credentials("source", source, problems)
         placed = self._check_own_placement(sample, source, "/source", problems)
@@ -249,7 +255,11 @@ class SpecChecker:
         return [checked for checked in self._check_each_sink(value) if checked is not None]
 
     async def check_file_async(self, value: Any, queue: CheckQueue) -> list[CheckedSpec]:
-        """Check as `check_file` does, on the event loop of a node. Each sink repeats the whole check, in a new turn."""
+        """Check a task that may have `sinks`, and return a task for each of them. Raises InvalidSpec with every error.
+
+        Each sink repeats the whole check. These checks go through `queue` one by one, so that the event loop of the
+        node can do other work between them.
+        """
         specs: list[CheckedSpec] = []
         results = self._check_each_sink(value)
         while step := await queue.run_check(lambda: list(itertools.islice(results, 1))):
@@ -277,7 +287,10 @@ class SpecChecker:
             raise InvalidSpec(list(items.values())[:MAX_ERRORS])
 
     def check_task_object(self, value: Any) -> CheckedSpec:
-        """Check a task given as a decoded JSON value. Raises InvalidSpec with every error."""
+        """Check a task given as a decoded JSON value. Raises InvalidSpec with every error.
+
+        The check may change the tables in `value`, for example by adding the address of a connection.
+        """
         problems = SpecProblems()
         _check_nesting_depth(value, problems)
         problems.raise_if_invalid()
@@ -303,7 +316,11 @@ class SpecChecker:
         return self._check_converted_spec(spec, problems, single=single)
 
     def _check_converted_spec(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
-        """Apply the rules and check the plugins. `single` says that the user gave the sink as a table, not a list."""
+        """Check a task whose fields have been converted to their types, and return it in canonical form.
+
+        It changes `spec` in place, and raises InvalidSpec if `problems` has any error at the end. `single` says that
+        the user gave the sink as a table, not as a list.
+        """
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self.plugins.context, problems)
         self._check_url_credentials(spec, problems)
@@ -332,7 +349,11 @@ class SpecChecker:
         )
 
     def _check_own_placement(self, spec: TaskSpec, table: PluginTable, pointer: str, problems: SpecProblems) -> bool:
-        """Check the `placement` of the source or a sink. Returns whether it or its task has a placement."""
+        """Check the `placement` in the table of the source or a sink, and rewrite it in canonical form.
+
+        It is removed instead if the task runs in this process. Returns whether the table has a placement or, if it has
+        no such key, whether the task has one.
+        """
         if "placement" not in table:
             return spec.placement != PlacementSpec()
         pointer += "/placement"
@@ -387,7 +408,10 @@ class SpecChecker:
         source: type[Source] | None,
         steps: list[TransformStep],
     ) -> None:
-        """Check one sink, and stop at its first error. `source` is None if the source's class is unknown."""
+        """Check one sink, and stop at its first error. `source` is None if the source's class is unknown.
+
+        It also adds the plugin and the address of the sink's connection to `table`, and normalizes its `mode`.
+        """
         plugins = self.get_plugin_checker(spec)
         is_placed = self._check_own_placement(spec, table, pointer, problems)
         plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
@@ -413,7 +437,7 @@ class SpecChecker:
 
 
 def _find_missing_sections(task: Any) -> list[str]:
-    """Name the required sections that a task lacks. A task of steps alone has neither of them."""
+    """List which of "source" and "sink" a task lacks. A task with `[[steps]]` may lack both, which gives `[]`."""
     if not isinstance(task, dict):
         return []
     missing = [name for name in ("source", "sink") if name not in task]
@@ -430,7 +454,10 @@ def _check_compared_sinks(spec: TaskSpec, registry: Registry, problems: SpecProb
 def _check_source(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
-    """Check the source. Returns its class if known, and the spec for further checks, in which it has an address."""
+    """Check the source, and return (its class or None, the spec for further checks).
+
+    If each site or target completes the source, the returned spec has a sample source in its place.
+    """
     if names_endpoints(spec):
         endpoint_rules.refuse_endpoints_at_sites(spec, problems)
         target_rules.bind_shared_source(spec, plugins, problems)
@@ -458,9 +485,10 @@ def _check_source(
 def _check_source_options(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
-    """Bind the table `[source]` to its connection, and check it.
+    """Add the plugin and the address of its connection to the table `[source]`, and check its options.
 
-    Returns the class of the source if it is known, and the spec for further checks, in which the source has an address.
+    Returns (the class of the source or None, the spec for further checks). If each site or target completes the source,
+    the returned spec has a sample source in its place.
     """
     # Each site or target completes the source of its task, so only a sample of that source is checked here.
     is_template = spec.sites is not None or spec.targets is not None
@@ -486,7 +514,10 @@ def _check_source_options(
 
 
 def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, source_keys: bool) -> None:
-    """Require a key in every sink if the task has a `lag`. A sink that upserts may take its key from the source."""
+    """Report a `lag` unless every sink has a key, which it needs to recognise the rows that are read again.
+
+    With `source_keys`, a sink that upserts needs no `key` of its own, because each stream may supply one.
+    """
 
     def has_key(table: PluginTable) -> bool:
         sink = registry.find_sink_traits(table) or SinkTraits()
@@ -505,7 +536,7 @@ def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, so
 def _check_transforms(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> list[TransformStep]:
-    """Check the transforms and return them. Returns an empty list if one has an error."""
+    """Check the transforms, and return a `TransformStep` for each. Returns an empty list if one has an error."""
     steps = []
     usage = describe_plugin_usage(spec)
     for index, table in enumerate(spec.transform):
@@ -564,7 +595,10 @@ def _reads_own_output(source: PluginTable, output: OutputFiles | None) -> bool:
 
 
 def _check_cursor(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
-    """Check [incremental]. A source that tracks what is new on its own needs none."""
+    """Report an incremental task that has no way to find new rows, and an `[incremental]` without effect.
+
+    That section has no effect if the source continues from its last run, or compares its runs, by itself.
+    """
     continues = source.resumes_last_run
     if (continues or source.compares_runs) and spec.incremental is not None:
         problems.add(
@@ -580,7 +614,10 @@ def _check_cursor(spec: TaskSpec, source: type[Source], problems: SpecProblems) 
 
 
 def _check_source_sharing(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
-    """Check that the source can give its records to each of the tasks NAME.SINK."""
+    """Refuse `[sinks.NAME]` if the source gives each record only once, as a queue does.
+
+    Each of these sinks becomes a task of its own, named TASK.SINK, and would get only a part of the records.
+    """
     if "." in (spec.name or "") and not source.replayable:
         problems.add(
             "/source/plugin",

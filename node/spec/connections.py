@@ -34,7 +34,7 @@ from plugins.shared.options.decoding import OptionErrors, decode_options, list_r
 from plugins.traits import TRAITS, get_proxy_name
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
-"""Keys of a bound table that are not options of its plugin."""
+"""The keys that tie a source or sink to its connection. They are not options of its plugin."""
 MAX_URL_LENGTH = 2048
 MAX_BYTES = 60_000
 """Bytes of a connection as JSON, with its certificates and keys."""
@@ -86,7 +86,10 @@ def list_connection_keys(spec: TaskSpec) -> list[str]:
 def build_connection(
     name: str, tenant: str, given: ConnectionSpec, registry: PluginRegistry, *, granted: bool
 ) -> Connection:
-    """Check a connection and move the credentials out of its URL. Raises InvalidOption, which never quotes them."""
+    """Check a connection and move the credentials out of its URL. Raises InvalidOption, which never quotes them.
+
+    `granted` says that an admin of the whole mesh adds it, which a proxy and the setting `credentials` require.
+    """
     if not re.fullmatch(NAME_PATTERN, name):
         raise InvalidOption("name", "is not valid", allowed="1 to 63 letters, digits, _ and -")
     if len(given.url) > MAX_URL_LENGTH or len(msgspec.json.encode(given)) > MAX_BYTES:
@@ -133,7 +136,7 @@ def build_connection(
 
 
 def describes_proxy(spec: ConnectionSpec) -> bool:
-    """Check whether a connection is meant as a proxy. Only an `http://` address has to say so."""
+    """Check whether a connection is meant as a proxy: it has `proxy` set, or its URL has a SOCKS scheme."""
     return spec.proxy or addresses.get_scheme(spec.url).startswith("socks")
 
 
@@ -175,7 +178,10 @@ def build_proxy(name: str, tenant: str, given: ConnectionSpec, *, granted: bool)
 
 
 def _check_granted_credentials(connection: Connection) -> None:
-    """Check a connection that takes a role or a command from node.toml."""
+    """Check a connection whose `credentials` names a role or a command in node.toml. Raises InvalidOption.
+
+    An admin of the whole mesh must add it. It cannot be a database file, or have a password or key of its own.
+    """
     spec = connection.spec
     if not connection.info.granted:
         raise InvalidOption(
@@ -193,7 +199,7 @@ def _check_granted_credentials(connection: Connection) -> None:
 
 
 def fill_password(connection: Connection, password: str) -> Connection:
-    """Return the connection with the password that its command has printed. Raises InvalidOption."""
+    """Return the connection with `password`, which its `credentials` command has printed. Raises InvalidOption."""
     spec = replace(connection.spec, password=password)
     if spec.url.startswith(BASE_SCHEMES):
         spec = _split_credentials(spec, addresses.get_scheme(spec.url))
@@ -368,7 +374,10 @@ def _parse_endpoints(url: str) -> list[Endpoint]:
 
 
 def list_servers(spec: ConnectionSpec) -> list[Endpoint]:
-    """List the servers that have the data."""
+    """List the host and port of each server that holds a connection's data; `[]` for a database file.
+
+    Its SSH server and the server at which it signs in are left out. `list_endpoints` includes them.
+    """
     if get_store_option(spec.url):
         from plugins.files.stores.address import locate_server
 
@@ -382,7 +391,7 @@ def list_sign_in_urls(spec: ConnectionSpec) -> list[str]:
 
 
 def list_endpoints(spec: ConnectionSpec) -> frozenset[Endpoint]:
-    """List all that the connection names: its servers, the server at which it signs in, and its SSH server."""
+    """Return the host and port of every server of a connection: those for its data, for signing in and for SSH."""
     urls = list_sign_in_urls(spec)
     if spec.ssh is not None:
         urls.append(f"ssh://{f'[{spec.ssh.host}]' if ':' in spec.ssh.host else spec.ssh.host}:{spec.ssh.port}")
@@ -449,9 +458,10 @@ def patch_connection(
 
 
 def _describe_route(spec: ConnectionSpec) -> object:
-    """Return what decides which servers get the credentials.
+    """Return the parts of a connection that decide which servers get its credentials, to compare two connections.
 
-    A parameter of a driver may name a host too, and so may a header, or the database of a third party's driver.
+    Besides the servers, these include the URL's query and headers such as `Host`, which may name a host too. With a
+    third party's driver, so may the name of the database.
     """
     if spec.proxy:
         return spec.url
@@ -465,7 +475,10 @@ def _describe_route(spec: ConnectionSpec) -> object:
 
 
 def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: ConnectionSpec) -> list[str]:
-    """List the options that were dropped with the credentials for the earlier server, without the patch naming them."""
+    """List the options, such as "headers.Accept", that a patch has dropped from a connection without naming them.
+
+    A patch that changes the server drops the stored options, so that no credential reaches the new server.
+    """
     lost = []
     for option, table in _merge_options(old.options, patch.options).items():
         if not isinstance(table, dict):
@@ -551,7 +564,11 @@ def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
 
 
 def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -> PluginTable:
-    """Return the table with the address that the connection has now. Raises InvalidOption."""
+    """Return the table of a source or sink, bound to a connection: with its current address and `connection_url`.
+
+    Raises InvalidOption if the plugin cannot use the connection, or if the table has credentials of its own or an
+    address outside the connection.
+    """
     if info.proxy:
         remedy = f'give the source its own address, and write proxy = "{info.name}"'
         raise InvalidOption("connection", f"names {info.name!r}, which is a proxy", remedy=remedy)
@@ -635,7 +652,10 @@ def join_address(base: str, path: str) -> str:
 
 
 def unbind_table(table: PluginTable) -> PluginTable:
-    """Return a bound table as a user would write it. The source of a task with `sites` is not bound."""
+    """Return the table of a source or sink as a user would write it, without the address of its connection.
+
+    A table that has no such address yet, such as the source of a task with `sites`, is returned unchanged.
+    """
     if "connection" in table and "connection_url" not in table:
         return table
     relative = {
@@ -651,7 +671,10 @@ def _strip_base(address: str, base: str) -> str:
 
 
 def _check_request(request: PluginTable) -> None:
-    """Refuse credentials of the task's own, and requests that would place the connection's token somewhere else."""
+    """Raise InvalidOption if a request that uses a connection has a credential header, a secret or `{token}`.
+
+    Credentials belong on the connection, and a task must not choose where the connection's token is sent.
+    """
     remedy = "remove it, and set it on the connection"
     headers = request.get("headers")
     if isinstance(headers, dict):
@@ -690,7 +713,11 @@ def _is_secret_or_token(value: Any) -> bool:
 
 
 def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: Any) -> str | None:
-    """Return a host that the options of a bound table name besides the connection's, as a header `Host` can."""
+    """Find an address in a source or sink whose host is not that of its connection, as in a header `Host`.
+
+    Such a host could receive the connection's credentials. Returns the address, redacted and quoted for an error
+    message, or None.
+    """
     url = table["connection_url"].partition("#")[0]
     if url.startswith(("duckdb:", "sqlite:")) or get_store_option(url):
         return None
@@ -703,7 +730,11 @@ def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: An
 
 
 def strip_connection_url(table: PluginTable) -> PluginTable:
-    """Return the table without the URL of its connection. A change of the user or of `sslmode` changes no result."""
+    """Return a source or sink with relative addresses, and with only the fingerprint in `connection_url`.
+
+    Use it to compare tables: a change of the URL that leads to the same data, such as another user or `sslmode`, then
+    makes no difference.
+    """
     if "connection" not in table:
         return table
     url, _, fingerprint = str(table.get("connection_url")).partition("#")
@@ -718,12 +749,15 @@ def strip_connection_url(table: PluginTable) -> PluginTable:
 
 
 def has_moved(table: PluginTable, info: ConnectionInfo) -> bool:
-    """Check whether the connection leads to another database than when the table was bound."""
+    """Check whether the connection leads to another database than when `bind_table` recorded it in the table."""
     return str(table.get("connection_url")).partition("#")[2] != info.fingerprint
 
 
 def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], registry: PluginRegistry) -> TaskSpec:
-    """Bind a stored task to its connections as they are now. A table that cannot be bound stays, and its jobs fail."""
+    """Return a stored task with the addresses that its connections have now.
+
+    A source or sink whose connection is missing or no longer fits is left unchanged, and its jobs fail.
+    """
 
     def rebind(table: PluginTable, find_plugin: Callable[[str], type[Plugin]]) -> PluginTable:
         info = connections.get(make_connection_key(spec.tenant, table["connection"])) if "connection" in table else None
@@ -820,6 +854,6 @@ def list_api_credentials(connection: Connection) -> list[str]:
 
 
 def iter_tunnel_secrets(spec: ConnectionSpec) -> Iterator[str]:
-    """Yield the credentials that are not options of the plugin."""
+    """Yield the SSH password, passphrase and private key of a connection, and its TLS key, as far as it has them."""
     ssh = (spec.ssh.password, spec.ssh.passphrase, spec.ssh.private_key) if spec.ssh else ()
     yield from filter(None, (*ssh, spec.tls and spec.tls.key))

@@ -44,7 +44,10 @@ def list_connector_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
 
 
 def check_connector_config(table: PluginTable, details: ConnectorDetails | None, pointer: str) -> list[ProblemItem]:
-    """List the errors in a table that has passed the check of its plugin."""
+    """List the errors in a connector's `config` under its JSON Schema, or else a wrong plugin or missing manifest.
+
+    `table` is the source or sink, and must have passed the check of its plugin.
+    """
     details = details or ConnectorDetails()
     manifest = table.get("manifest", "")
     if TRAITS[details.plugin].has_config_schema and details.plugin != table["plugin"]:
@@ -61,7 +64,7 @@ def check_connector_config(table: PluginTable, details: ConnectorDetails | None,
 
 
 class _ManifestLoader(yaml.SafeLoader):
-    """Counts the keys of mappings each time that they are merged, because nested merges multiply them."""
+    """A YAML loader that raises ValueError after too many keys, because nested merges (`<<`) multiply them."""
 
     _keys = 0
 

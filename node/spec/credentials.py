@@ -106,7 +106,10 @@ def refuse_sign_in_credentials(table: PluginTable, pointer: str, problems: SpecP
 
 
 def refuse_crawl_credentials(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
-    """Report a token in the option `urls`. A crawl stores each address in its records, so no secret can hide it."""
+    """Report a token in the option `urls` of a crawl.
+
+    It must be sent in another way, because a crawl stores each address in its records.
+    """
     urls = table.get("urls")
     if not isinstance(urls, list):
         return

@@ -23,12 +23,18 @@ from sharding.slots import hash_task_name
 OPTION = "compares"
 REQUESTED = "diff"
 SCHEDULED = "scheduled-diff"
-"""The two kinds of diff tasks. A task may have one of each, so that a schedule never inherits a request's options."""
+"""The two kinds of diff tasks: one that a user has requested, and one that the `schedule` in `[diff]` starts.
+
+A task may have one of each, so that a scheduled comparison never inherits the options of a requested one.
+"""
 DIFFERENT = "rows differ from the source"
 REPAIRED = "rows were repaired"
 NOT_COMPARED = "a comparison is incomplete"
 FINDINGS = {ROWS_DIFFER: DIFFERENT, ROWS_REPAIRED: REPAIRED, ROWS_NOT_COMPARED: NOT_COMPARED}
-"""The cause of an alert for each kind of notice. A shard counts them as changed values, so the run has their totals."""
+"""Maps each kind of `Notice` that a comparison gives to the cause that its alert names.
+
+A shard reports the count for each in `JobCounts.changed`, so that the run adds them up.
+"""
 _RETRY = Retry(attempts=5)
 _CONCURRENCY = 8
 """Shards that run at once by default. Each has a connection to the source and one to the sink."""
@@ -40,6 +46,8 @@ class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     Attributes:
         task: The id of the compared task.
         name: The name of the compared task.
+        quick: Whether to compare values only where the numbers of rows differ.
+        repair: Whether to rewrite the rows that differ.
         streams: The names or patterns of the streams to compare.
         confirmed: Whether the user has agreed to a repair that destroys data.
         site: The only site to compare, if any.
@@ -82,7 +90,7 @@ def format_part(sink: int, number: int, site: str = "") -> str:
 
 
 def parse_part(part: str) -> tuple[int, str]:
-    """Return the index of the sink and the site in a key of `format_part`."""
+    """Split the shard key of a comparison, "SINK-NUMBER[-SITE]". Return the sink's index, and the site or ""."""
     sink, _, rest = part.partition("-")
     return int(sink), rest.partition("-")[2]
 
@@ -109,7 +117,10 @@ def explain_incomparable_sink(table: PluginTable, registry: PluginRegistry, *, c
 
 
 def explain_incomparable_sinks(spec: TaskSpec, registry: Registry, *, repair: bool) -> str:
-    """Say why no sink of a task can be compared, or repaired; "" if one can. A comparison reports the others."""
+    """Say why none of a task's sinks can be compared, or with `repair` repaired. Returns "" if at least one can.
+
+    One such sink is enough, because the comparison itself reports those that it leaves out.
+    """
     source = registry.find_source(spec.source["plugin"]) or Source
     reasons = []
     for table in spec.sink:

@@ -64,7 +64,10 @@ def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
 
 @functools.lru_cache(MAX_CACHED_MERGES)
 def _merge_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, tuple[LostChange, ...]]:
-    """Merge concurrent edits. Returns the spec without the patches after its last replacement, and the lost changes.
+    """Merge concurrent edits. Returns (the encoded spec, the changes that a conflicting edit has overridden).
+
+    The spec is that of the last edit that replaced it as a whole. It lacks later patches of the priority, the limits
+    and the retry policy, which the caller applies.
 
     If the edits cannot be merged, it returns a spec whose runs fail. That happens with the facts of a faulty node, or
     with more transforms than a spec may have. Choosing one of the edits instead could lose a mask.
@@ -122,7 +125,10 @@ def _load_spec(raw: bytes) -> Table:
 
 
 def _apply_patch(spec: Table, edit: EditRecord, stored: bytes) -> Table:
-    """Change the priority, the limits or the retry policy. A patch of None returns to the `stored` spec."""
+    """Return `spec` with an edit of its priority, its limits or its retry policy applied.
+
+    If the edit's value is None, the setting gets back the value that it has in the encoded spec `stored`.
+    """
     key = _PATCHED_KEYS[edit.kind]
     value = msgspec.msgpack.decode(edit.data)
     if value is None:
@@ -184,7 +190,7 @@ class _ThreeWayMerge:
         self.lost.append(LostChange(".".join(part), value, lost_ms, reason, kept, kept_ms))
 
     def _keep_protections(self, parts: dict[Part, Any], part: Part, value: Any) -> None:
-        """Add to `parts` the masks and exclusions that the loser's `value` of a contested part has."""
+        """Add to `parts` the masks and exclusions in `value`, which the overridden edit has given to `part`."""
         if part[-1] == "transform" and part[0] in ("transform", "streams"):
             steps = keep_masks(parts.get(part) or [], value or [], self._base.get(part) or [])
             parts[part] = steps or None
@@ -197,9 +203,10 @@ class _ThreeWayMerge:
 
 
 def _list_indivisible_keys(specs: tuple[Table, ...], edit: EditRecord) -> set[str]:
-    """Return the tables that count as one part.
+    """Return the top-level keys that a merge takes as a whole from one edit, and not option by option.
 
-    If both sides point the source or the sink elsewhere, a mix of their options would name a place that nobody chose.
+    These are `sites`, and the source or the sink if the edits may point it to different places, because a mix of their
+    options would name a place that nobody chose. A list of several sinks is never split either.
     """
     keys = {"sites"}
     sources = [[spec.get("source", {})] for spec in specs]

@@ -48,7 +48,11 @@ def decode_spec(raw: bytes) -> TaskSpec:
 
 
 def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
-    """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
+    """Cache a spec that was just checked, so that `decode_spec` need not decode its canonical form `raw`.
+
+    Its options are sorted as they are in `raw`. Some specs are not cached, such as large ones and those with
+    `[streams]`.
+    """
     if checked.source is NO_SOURCE:  # a copy of that default would be encoded
         return
     if not _may_have_nan_or_infinity(raw) and not checked.streams:
@@ -58,7 +62,7 @@ def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
 
 
 def _may_have_nan_or_infinity(raw: bytes) -> bool:
-    """Check without decoding whether a canonical spec can have lost such a number, which JSON encodes as null.
+    """Check without decoding whether a canonical spec may have held NaN or infinity, which JSON encodes as null.
 
     A wrong True only means that the spec is decoded later instead of being cached now.
     """
@@ -95,14 +99,17 @@ def contains_placeholder(encoded: bytes, placeholder: str) -> bool:
 
 
 def is_recurring_spec(raw: bytes) -> bool:
-    """Check a canonical spec for `TaskSpec.is_recurring`. Most specs need not be decoded for that."""
+    """Check whether a schedule, other tasks, sites or `collect run` start the runs of a task, and not its submit.
+
+    `raw` is its canonical spec, which in most cases need not be decoded.
+    """
     return _RECURRING_KEY.search(raw) is not None and decode_spec(raw).is_recurring
 
 
 def can_queue_in_bulk(spec: TaskSpec) -> bool:
-    """Check whether a task is simple enough for a bulk group.
+    """Check whether a task is simple enough for a bulk group, in which a steward queues many tasks as one entry.
 
-    It must have a single run, about which its steward only decides when and where it runs.
+    The task must have a single run, and the steward must have nothing to decide but when and where that run starts.
     """
     if spec.is_recurring or spec.after_batch is not None:
         return False
@@ -205,9 +212,10 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
 
     def compute_fingerprint(self) -> str:
-        """Hash the generation and the spec, without the priority, limits and retry policy, which a run follows live.
+        """Hash the definition of an edited task: its spec, and its generation, which grows when it starts over.
 
-        Returns "" for the definition that was submitted, so a task that is never edited stores nothing.
+        The priority, the limits and the retry policy are left out, because a change of these applies to a run in
+        progress. Returns "" for the definition that was submitted, so a task that is never edited stores nothing.
         """
         if not self.revision:
             return ""
@@ -262,7 +270,7 @@ def deletes_rows(sink: PluginTable) -> bool:
 
 
 def keeps_rows(sink: PluginTable) -> bool:
-    """Check whether the user wants an upsert to keep even the rows that have left the filter of the task."""
+    """Check for `on_delete = "keep"`, with which an upsert keeps even the rows that fail the task's filter now."""
     return bool(sink.get("keeps_rows")) if sink["plugin"] == BUFFER_SINK else sink.get("on_delete") == "keep"
 
 
@@ -293,7 +301,10 @@ def _drop_keys(table: PluginTable, dropped: frozenset[str], prefix: str) -> Plug
 
 
 def _drop_login_settings(url: str, dropped: frozenset[str]) -> str:
-    """Remove the user and the driver's parameters from the URL of a database, unless they choose the database."""
+    """Remove the user and the driver's parameters from the URL of a database, unless they choose the database.
+
+    Each is removed only if `dropped` has its name, "url.user" or "url.parameters".
+    """
     if (parts := _DATABASE_URL.fullmatch(url)) is None:
         return url
     scheme, user, place, query = parts.groups("")
@@ -349,7 +360,7 @@ def _count_units_per_second(cursor: Any) -> int:
 
 
 def find_ranges_to_collect(spec: TaskSpec, covered: list[Interval], *, force: bool) -> list[Interval]:
-    """Return the gaps in the spec's range, or with `force` the whole range."""
+    """Return the parts of the task's `[range]` that lie outside `covered`, or with `force` the whole range."""
     section = spec.range
     assert section is not None
     whole = [(section.from_, section.to)]

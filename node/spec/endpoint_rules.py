@@ -31,9 +31,9 @@ def refuse_stream_options(spec: TaskSpec, problems: SpecProblems) -> None:
 
 
 def refuse_endpoints_at_sites(spec: TaskSpec, problems: SpecProblems) -> None:
-    """Raise InvalidSpec if a task with several endpoints runs at sites.
+    """Raise InvalidSpec if a task that reads several endpoints of an API runs at sites.
 
-    A site checks only `[source]` against what its owner allows.
+    A site checks only `[source]` against what its owner allows, so the options in `[streams]` would escape that check.
     """
     if spec.sites is not None or spec.tenant == UPSTREAM:
         problems.add("/sites", "cannot be used with several endpoints", remedy=_OWN_TASKS)
@@ -41,7 +41,10 @@ def refuse_endpoints_at_sites(spec: TaskSpec, problems: SpecProblems) -> None:
 
 
 def check_endpoints(spec: TaskSpec, problems: SpecProblems, check_source: CheckSource) -> type[Source] | None:
-    """Check a task that `has_endpoints`. Returns the class of its source; None if an endpoint is invalid."""
+    """Check each API endpoint in `[streams]` as the source of a task of its own.
+
+    Returns the class of the source, or None if an error was reported.
+    """
     known = len(problems.items)
     _check_shared_settings(spec, problems)
     _check_stream_tables(spec, problems)
@@ -89,6 +92,7 @@ def _check_shared_settings(spec: TaskSpec, problems: SpecProblems) -> None:
 
 
 def _check_stream_tables(spec: TaskSpec, problems: SpecProblems) -> None:
+    """Check the endpoints in `[streams]`, and give an empty `source` to each valid one that has no keys."""
     for name, rule in spec.streams.items():
         pointer = _locate_options(name)
         options = rule.source or {}

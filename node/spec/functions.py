@@ -3,7 +3,7 @@
 A node offers each function of `[exec] functions` like a program, under a name that includes the digest of its code.
 A task needs the offer with its own digest, so all of its rows are made by the same code.
 
-Code that was sent with a task is offered in the same way. That offer also includes the tenant and the id of the bundle,
+Code that was sent with a task is offered in the same way. That offer also includes the tenant and the id of the upload,
 so it serves no other function or tenant. `digest` says whether a copy starts over, and ignores comments. `code` is the
 id, which covers every byte, so a node can check it without parsing code that a newer Python has written.
 """
@@ -54,7 +54,7 @@ def extract_code_ids(offers: Iterable[str]) -> set[str]:
 
 
 def list_allowed_functions(offers: Iterable[str]) -> list[tuple[str, str]]:
-    """Return the function and the digest of each offer that stems from `[exec] functions`."""
+    """Return (function, digest of its code) for each of the nodes' program names that stems from `[exec] functions`."""
     parts = (offer.rpartition(DIGEST_MARK) for offer in sorted(offers) if not is_sent_offer(offer))
     return [(function, digest) for function, _, digest in parts if function]
 
@@ -74,7 +74,7 @@ def list_function_tables(task: Mapping[str, Any]) -> list[PluginTable]:
 
 
 def list_function_offers(spec: TaskSpec) -> set[str]:
-    """Return the offers that a node needs for the functions of a task."""
+    """Return the program names, such as "FUNCTION#DIGEST", that a node must offer to run a task's Python functions."""
     listing = (spec.targets and spec.targets.source) or {}
     offers = set()
     for table in (spec.source, listing, *list_all_transforms(spec)):
@@ -93,7 +93,10 @@ def list_sent_offers(spec: TaskSpec) -> list[str]:
 def _check_sent_code(
     code_id: str, context: SpecContext, pointer: str, problems: SpecProblems, *, at_sites: bool
 ) -> None:
-    """Check the option `code`. The nodes need not have the bundle yet, because a plan sends none."""
+    """Check the option `code`, the id of Python code that was uploaded with the task.
+
+    A node must accept such code, but need not have it yet, because the preview of a task uploads none.
+    """
     if at_sites or context.tenant == UPSTREAM:
         problems.add(pointer, "no code is sent to sites", remedy="remove it, and allow the function at each site")
     elif context.runs_here:
@@ -107,7 +110,11 @@ def _check_sent_code(
 def pin_function(
     table: PluginTable, context: SpecContext, pointer: str, problems: SpecProblems, *, at_sites: bool
 ) -> None:
-    """Check that a node offers the function of a plugin, and write the digest of its code into the table."""
+    """Check that the task may run the Python function of a source or transform, if it has one.
+
+    If the table has neither `digest` nor `code`, the digest of the code that the nodes offer is written into it, so
+    that all runs use that version.
+    """
     if (function := get_function_name(table)) is None:
         return
 

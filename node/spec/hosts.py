@@ -12,7 +12,10 @@ from plugins.shared.network.net import NetworkRules
 
 
 def find_host(table: Mapping[str, Any]) -> str | None:
-    """Return the host in the options of a plugin, or "*.amazonaws.com" for Amazon S3. None for a local file."""
+    """Return the host in the options of a plugin, or "*.amazonaws.com" for Amazon S3.
+
+    Returns None for a local file, and if the host is not known yet, because it is in a secret or has a placeholder.
+    """
     url = table.get("url") or table.get("path") or ""
     if not isinstance(url, str):  # a secret, or a list
         return None

@@ -30,7 +30,10 @@ _STRENGTH = {"last4": 1, "hash": 2, "redact": 2, DROP: 3}
 
 @dataclass
 class _Protections:
-    """What the `fields` steps of one list do to one stream. Fields are named as in the source."""
+    """The fields that a list of `fields` transforms masks, drops, renames or adds in one stream.
+
+    Fields are named as in the source.
+    """
 
     hidden: dict[str, str] = field(default_factory=dict)
     """Field -> the method of its mask, or `DROP`."""
@@ -93,7 +96,10 @@ def hides_values(spec: TaskSpec) -> bool:
 
 
 def hides_cursor(spec: TaskSpec, stream: str) -> bool:
-    """Check whether the cursor of a stream may hold a hidden value. Without a cursor field it is a position."""
+    """Check whether the cursor of a stream may hold a value that a transform masks or drops.
+
+    Without a cursor field, the cursor is the source's position, which may contain any field.
+    """
     name = choose_cursor_field(spec, merge_stream_rules(spec, stream))
     return hides_field(spec, stream, name) if name else hides_values(spec)
 
@@ -138,9 +144,9 @@ def _get_kept_fields(step: PluginTable) -> list[str] | None:
 
 
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[PluginTable]) -> list[PluginTable]:
-    """Return the transforms of the winner, with steps that hide the fields which only the loser hides.
+    """Return the transforms of the edit that won a conflict, plus steps that hide what only the other edit hides.
 
-    `base` holds the transforms before both edits.
+    `winner` and `loser` are the transforms of the two concurrent edits, and `base` those before both.
     """
     masking = {step["function"] for step in loser if get_traits(step).runs_function and step.get("masks")}
     steps = [step | {"masks": True} if get_function_name(step) in masking else step for step in winner]
@@ -164,18 +170,29 @@ def list_mask_secrets(steps: Iterable[PluginTable]) -> list[str]:
 
 
 def has_unknown_masks(transforms: list[PluginTable]) -> bool:
-    """Check whether `fields` steps may hide values in ways that `keep_masks` cannot tell from other changes."""
+    """Check whether a `fields` transform has `compute`, `set` or `where`.
+
+    These may hide values too, but `keep_masks` cannot tell that, and does not carry them over in a merge of edits.
+    """
     return any(get_traits(step).edits_fields and step.keys() & {"compute", "set", "where"} for step in transforms)
 
 
 def may_copy_values(merged: list[PluginTable], loser: list[PluginTable]) -> bool:
-    """Check whether code that the loser did not know sees the fields that it hides. A replica cannot read that code."""
+    """Check whether, after a merge of two edits, custom code may copy values that the overridden edit hides.
+
+    That is so if `loser`, the transforms of that edit, hide fields, and `merged` has a function or a third party's
+    transform that `loser` lacks. A replica cannot tell what such code does.
+    """
     hides = any(step.keys() & {"mask", "drop", "keep", "masks"} for step in loser)
     return hides and any(not get_traits(step).is_declarative and step not in loser for step in merged)
 
 
 def keep_exclusions(part: tuple[str, ...], winner: Any, loser: Any) -> Any:
-    """Return the winner's value of a part, narrowed so that it leaves out the tables and columns of both edits."""
+    """Merge a setting that two concurrent edits have changed, so that what either excludes stays excluded.
+
+    `part` is the setting's path in the spec. Returns `winner`, narrowed by the tables and columns that `loser` leaves
+    out. If their lists of columns have none in common, that of `winner` stays.
+    """
     if part[0] == "streams" and part[-1] == "skip":
         return True if loser is True else winner
     if part == ("source",):
@@ -199,7 +216,7 @@ def _narrow_option(part: tuple[str, str], winner: PluginTable, loser: PluginTabl
 
 
 def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[PluginTable]) -> bool:
-    """Check whether a step of the loser must be added to the winner's transforms, because it may hide fields.
+    """Check whether a transform of the edit that lost a conflict must be added to `winner`, as it may hide fields.
 
     It is left out if the winner calls the same function, or has edited the step and it does not declare `masks`.
     """
@@ -215,7 +232,7 @@ def _is_carried_over(step: PluginTable, winner: list[PluginTable], base: list[Pl
 
 
 def _list_missing_steps(winner: list[PluginTable], loser: list[PluginTable]) -> list[PluginTable]:
-    """List the `fields` steps that hide, after the winner, what only the `fields` steps of the loser hide."""
+    """List the `fields` transforms to append to `winner`, so that it hides all that those in `loser` hide."""
     steps = list[PluginTable]()
     for stream in sorted({step.get("stream", "") for step in loser if get_traits(step).edits_fields}):
         if options := _build_missing_options(_trace_fields(winner + steps, stream), _trace_fields(loser, stream)):
@@ -247,7 +264,7 @@ def _find_missing_methods(winner: _Protections, loser: _Protections) -> dict[str
 
 
 def _build_missing_options(winner: _Protections, loser: _Protections) -> PluginTable:
-    """Return the options of a `fields` step that hides what only the loser hides; none if there is nothing."""
+    """Return the options of a `fields` transform that hides what `loser` hides and `winner` does not; else `{}`."""
     missing = _find_missing_methods(winner, loser)
     masked = {name: method for name, method in missing.items() if method != DROP}
     dropped = [name for name, method in missing.items() if method == DROP]

@@ -74,7 +74,7 @@ def would_read_copies(source: PluginTable, sink: PluginTable) -> bool:
 
 
 def _split_table(table: PluginTable, name: str) -> tuple[PluginTable, str]:
-    """Move the schema from a qualified name into the options."""
+    """Return (options, table name). With `schema = "*"`, the schema moves from the qualified name into the options."""
     if table.get("schema") != ALL_SCHEMAS:
         return table, name
     schema, name = split_name(name, "")

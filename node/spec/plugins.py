@@ -116,9 +116,10 @@ class PluginChecker:
     def check_table(
         self, role: str, table: Any, pointer: str, problems: SpecProblems, *, placed: bool, usage: PluginUsage
     ) -> type[Plugin] | None:
-        """Check the table of a source, sink or transform, and give its options the spelling that the mesh stores.
+        """Check the table of a source, sink or transform: its plugin, options, secrets, program and paths.
 
-        Returns the plugin's class, or None if it is unknown.
+        For a Python function, it may write the `digest` of the code into the table. Returns the plugin's class, even if
+        its options have errors. Returns None if the plugin is unknown, or if `problems` is already full.
         """
         if problems.full:
             return None
@@ -178,7 +179,7 @@ class PluginChecker:
     def check_source(
         self, table: Any, usage: PluginUsage, problems: SpecProblems, *, placed: bool
     ) -> type[Source] | None:
-        """Check the source's table, and that the source supports this mode."""
+        """Check the source's table, and that it supports the task's mode. Returns its class, or None if unknown."""
         plugin = self.check_table("source", table, "/source", problems, placed=placed, usage=usage)
         if plugin is None or not issubclass(plugin, Source):
             return None
@@ -201,7 +202,10 @@ class PluginChecker:
         placed: bool,
         source: type[Source] | None = None,
     ) -> None:
-        """Check the table of a sink. It may take its key from the `source`."""
+        """Check the options, the `key` and the `mode` of a sink, and normalize the `mode` in its table.
+
+        An upsert needs no `key` if the `source` or `[streams]` can supply one.
+        """
         source = source or Source
         mode = spec.mode
         has_cursor = spec.incremental is not None
@@ -258,7 +262,7 @@ class PluginChecker:
     def check_program_table(
         self, plugin: type[Plugin], table: PluginTable, pointer: str, problems: SpecProblems
     ) -> None:
-        """Check a step that runs a program."""
+        """Check a step that runs a program: that a node allows the program, and its options and secrets."""
         self._check_program(table["program"], f"{pointer}/program", problems)
         given = {key: value for key, value in table.items() if key != "plugin"}
         try:
@@ -530,11 +534,11 @@ def _check_sink_keys(
     keeps_append: bool,
     source_keys: bool,
 ) -> None:
-    """Check `key` and `mode` of a sink.
+    """Check `key` and `mode` of a sink, and write the resulting mode into `table`.
 
-    The mode is stored unless it is "append". With `keeps_append`, an explicit "append" is stored too, because it
-    differs from no mode. Without a mode, a full run would replace the previous one, and an incremental one would upsert
-    or warn of its key.
+    The mode "append" is left out, unless the user has stated it and `keeps_append` is true. Pass that if no mode would
+    mean something else: a full run would replace the previous one, and an incremental one would upsert or warn of its
+    key. `source_keys` says that the streams may supply the key for an upsert.
     """
     key = table.get("key")
     modes = traits.modes
@@ -601,10 +605,10 @@ def _is_source_missing(folder: str, relative: str, mode: str) -> bool:
 
 
 def find_source_paths(folder: str, relative: str) -> list[Path] | None:
-    """Return the first paths that a source names, or None if only its run can tell.
+    """Return up to `MAX_CHECKED_FILES` existing paths that a source's path matches, or None if only a run can tell.
 
-    Patterns are evaluated in worker processes, never here. The exception is a single `*` in the file name, which takes
-    no more than comparing the beginning and the end of each name.
+    Patterns may be slow, so they are evaluated in worker processes. The exception is a single `*` in the file name,
+    which takes no more than comparing the beginning and the end of each name.
     """
     if not is_pattern(relative):
         path = Path(folder, relative)

@@ -44,7 +44,10 @@ MIN_PAUSE_REPLICAS = 3
 
 
 def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
-    """Check everything except plugins."""
+    """Check the keys of a task that need no plugin, such as its schedule, mode, range and placement.
+
+    It also rewrites the bounds in `spec`, and the sections that have only defaults, in their canonical form.
+    """
     _check_timing(spec, problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, problems)
@@ -76,7 +79,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
 
 def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, problems: SpecProblems) -> None:
-    """Refuse a feature that the previous version would misread, while a node of that version is a member.
+    """Add an error to `problems` for a new feature, if a member runs the previous version, which would misread it.
 
     Each such feature has a line in `tests/scenarios/new_features.py`.
     """
@@ -85,7 +88,11 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
 
 
 def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
-    """Refuse what needs an upgraded mesh. The source must be bound to its connection. A site checks for itself."""
+    """Report the options of a task that the previous version does not know, while a member still runs that version.
+
+    Call it after the source has got the plugin of its connection. The source of a task with `sites` is skipped, because
+    each site checks it.
+    """
     sources = {}
     if spec.sites is None:
         sources["/source"] = spec.source
@@ -284,6 +291,7 @@ def require_mode_section(mode: str, problems: SpecProblems) -> None:
 
 
 def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems) -> None:
+    """Check `[range]`, and rewrite its bounds in their canonical form."""
     _check_bound("/range/from", section.from_, problems)
     _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
@@ -321,6 +329,7 @@ def _normalize_range_bound(value: Any, source: PluginTable) -> Any:
 
 
 def _check_incremental(section: IncrementalSpec, source: PluginTable, problems: SpecProblems) -> None:
+    """Check the `start` of `[incremental]`, and rewrite it in its canonical form."""
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
         section.start = _normalize_bound(localize_bound(section.start, source), source)

@@ -117,9 +117,10 @@ def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime
 
 
 def compute_start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | None = None) -> int:
-    """Return the task's delay within `spread`, in seconds. It is derived from the task's name, or else its id.
+    """Return the seconds by which `spread` delays each scheduled run of a task.
 
-    A deadline narrows the spread, so that a run of the predicted `seconds` ends in time.
+    The delay is derived from the task's name, or else from its id `task`. A deadline narrows the spread, so that a run
+    of the predicted duration `seconds` ends in time. Without a prediction, the spread is at most half the deadline.
     """
     spread = spec.spread or 0.0
     if (deadline := spec.expect.deadline) is not None:

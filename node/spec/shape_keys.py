@@ -43,9 +43,9 @@ _SECRET_REFERENCE = re.compile(rb'\{"secret":"[^"]*"\}')
 
 
 def derive_shapes(specs: list[bytes]) -> list[bytes]:
-    """Return a text for each canonical spec. Tasks with equal texts have the same shape, priority and secrets.
+    """Return a key for each canonical spec. Tasks with equal keys have the same shape, priority and secrets.
 
-    So they need the same of a node, have the same limits, and may run in one bundle.
+    Such tasks can run on the same nodes, have the same limits, and may run in one bundle.
     """
     shapes = list(map(msgspec.json.encode, map(_decode_shape, specs)))
     if not may_have_key(b"".join(specs), "secret"):

@@ -48,7 +48,7 @@ MAX_TASK_BYTES = 8192
 A shape and a task of this size together stay below the limit on the size of a task.
 """
 MAX_SOURCE_BYTES = 2048
-"""The size of the largest source that is checked apart from its task. That check has no time limit."""
+"""The most bytes of a source that is checked apart from its task. It is small, as that check has no time limit."""
 
 _FULL_CHECK_OPTIONS = frozenset({*CROSS_CHECKED_OPTIONS, "path"})
 """A task with one of these options of its source gets the full check. A `path` decides which roots the task needs."""
@@ -141,7 +141,7 @@ class ShapeChecker:
         self._cache = shared or ShapeCache()
 
     def check_by_shape(self, text: bytes) -> CheckedSpec | None:
-        """Check a task given as JSON. Returns None if it needs the full check."""
+        """Check a task given as JSON by the cached shape of an earlier task; None if it needs the full check."""
         if (parts := self._split_task(text)) is None:
             return None
         key, source, priority = parts
@@ -166,7 +166,10 @@ class ShapeChecker:
         return checked
 
     def add_shape(self, text: bytes, checked: CheckedSpec) -> None:
-        """Keep the shape of a task that the checker of this request has just passed, if it has one."""
+        """Cache the shape of a task that has just passed the full check of this request. `text` is its JSON.
+
+        Does nothing if the result of that check cannot be reused for similar tasks.
+        """
         spec = checked.spec
         if not _has_shape(checked) or (parts := self._split_task(text)) is None:
             return
@@ -275,7 +278,10 @@ def _build_task(shape: Shape, source: PluginTable, priority: int) -> CheckedSpec
 
 
 def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:
-    """Separate the plain values of a request from the rest. `key` is the key of the task's shape."""
+    """Separate the plain values in the URL, `params` and `body` of an API request from the rest of its task.
+
+    `key` is the key of the task's shape. Returns None if the URL is not a string.
+    """
     url = source["url"]
     if type(url) is not str:
         return None
@@ -302,7 +308,11 @@ def _is_plain_value(value: object) -> bool:
 
 
 def _has_shape(checked: CheckedSpec) -> bool:
-    """Check that no other section of a task depends on the plain options of its source."""
+    """Check whether a task's shape may be cached, so that similar tasks need only a check of their source.
+
+    It may not if the task is large or has a name, or if the check of another section, such as `[streams]` or `[range]`,
+    may depend on the options of the source.
+    """
     spec = checked.spec
     if spec.name is not None or spec.steps or len(checked.data) > MAX_TASK_BYTES:
         return False
@@ -316,7 +326,7 @@ def _has_shape(checked: CheckedSpec) -> bool:
 
 
 def _has_plain_options(source: type[Source]) -> bool:
-    """Check that the options of a source choose no files and no tables, which the sinks would have to fit."""
+    """Check whether a source's options choose no files and no tables, so that they cannot make a sink invalid."""
     chooses_tables = knows_keys(source) or source.offers_streams or source.stream_filters
     return not (chooses_tables or source.uses_paths)
 

@@ -1,4 +1,4 @@
-"""Checks what is special about a task with `sites`. Its source and transforms run at the sites, and its sink here."""
+"""Checks the rules for a task with `sites`. Its source and transforms run at the sites, its sink in the main mesh."""
 
 import copy
 import re
@@ -41,7 +41,7 @@ def check_labels(labels: Mapping[str, str], pointer: str, problems: SpecProblems
 
 
 def check_site_rules(spec: TaskSpec, problems: SpecProblems) -> None:
-    """Check everything except the plugins."""
+    """Check the labels in `sites`, and that the task has a name, one sink and no setting that sites do not support."""
     check_labels(spec.sites or {}, "/sites", problems)
     if spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'sites' needs a name", remedy='add name = "..."')
@@ -86,7 +86,10 @@ def check_site_sink(
 def _check_queue(
     spec: TaskSpec, source: type[Source] | None, table: PluginTable, pointer: str, problems: SpecProblems
 ) -> None:
-    """Refuse a name with which a site could reach any queue of the server. Unlike a table, a queue has no owner."""
+    """Refuse a queue name without a fixed prefix, with which a site could write to any queue of the sink's server.
+
+    A queue, unlike a table, does not record which task owns it, so only its name can confine a site.
+    """
     wanted = list_stream_filters(spec.source, source)[0] if source else []
     is_listed = wanted and not any(pattern.startswith(("*", "?", "[")) for pattern in wanted)
     fixed: tuple[str, ...] = ("{_site}",)  # the placeholders whose values a site cannot choose freely
@@ -117,9 +120,10 @@ def _list_queue_names(table: PluginTable) -> dict[str, str]:
 def check_site_source(
     table: PluginTable, usage: PluginUsage, plugins: PluginChecker, problems: SpecProblems
 ) -> tuple[type[Source] | None, PluginTable]:
-    """Check a source as far as is possible without the site.
+    """Check the source of a task with `sites`, as far as is possible without a site.
 
-    Returns its class, or None if only the sites can check it, and its table with an example of its connection.
+    Returns (its class, its table). If it names a connection, the table has the address of a sample connection. The
+    class is None if the plugin is unknown, the connection is stated wrongly, or only the sites can check it.
     """
     name = table.get("plugin")
     connection = table.get("connection")
@@ -145,7 +149,10 @@ def check_site_source(
 def _check_with_any_connection(
     source: type[Source], table: PluginTable, usage: PluginUsage, plugins: PluginChecker, problems: SpecProblems
 ) -> PluginTable | None:
-    """Check the options with each kind of connection. Reports the errors for the best, and returns that table."""
+    """Check a source whose connection only the sites know, by trying a sample connection of each kind.
+
+    Reports the errors of the best fit, and returns the table with its address. Returns None if no sample fits.
+    """
 
     def check_with(info: ConnectionInfo) -> tuple[SpecProblems, PluginTable]:
         errors = SpecProblems()

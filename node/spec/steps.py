@@ -28,7 +28,7 @@ def list_sql_sinks(spec: TaskSpec, registry: PluginRegistry) -> list[int]:
 
 
 def build_program_table(step: StepSpec) -> PluginTable:
-    """Return a program step as the table of `ProgramStep`."""
+    """Return a step that runs a program as a plugin table, with the options of the plugin `ProgramStep`."""
     return {"plugin": "step", "program": step.program, "args": step.args, "env": step.env, "timeout": step.timeout}
 
 
@@ -47,7 +47,10 @@ def explain_forbidden_sql(table: PluginTable, *, isolated: bool, allowed: bool) 
 
 
 def check_task_of_steps(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
-    """Check what is special about a task without a source. `check_steps` checks its steps."""
+    """Check a task without a source: it needs `[[steps]]`, must run on a node, and may set no options for rows.
+
+    `check_steps` checks the steps themselves.
+    """
     if context.runs_here:
         problems.add("/source", "a task of steps alone has no rows to read", remedy="run it with `collect submit`")
     if not spec.steps and not problems.has_error_at("/steps"):
@@ -65,7 +68,10 @@ def check_task_of_steps(spec: TaskSpec, context: SpecContext, problems: SpecProb
 
 
 def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
-    """Check each step, and bind it to its connection. Call it after the sinks were checked."""
+    """Check each of a task's `[[steps]]`. Call it after the sinks were checked.
+
+    In a task without a source, it also sets the `database` of each SQL step from the step's connection.
+    """
     for index, step in enumerate(spec.steps):
         pointer = f"/steps/{index}"
         if step.sink is not None:
@@ -97,7 +103,10 @@ def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) 
 def _bind_database(
     spec: TaskSpec, step: StepSpec, plugins: PluginChecker, pointer: str, problems: SpecProblems
 ) -> PluginTable | None:
-    """Return the connection of a step as the table of a sink, and report why the step may not use it."""
+    """Return the connection of an SQL step as the table of a sink, or None if the step names none.
+
+    Reports an error if the connection is missing, or if the step may not run SQL there.
+    """
     if step.connection is None:
         remedy = 'add connection = "NAME"; an admin adds one with `collect connections add NAME URL --allow-sql`'
         problems.add(f"{pointer}/connection", "SQL needs a connection in a task without a sink", remedy=remedy)

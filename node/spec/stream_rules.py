@@ -165,7 +165,10 @@ def _mixes_mirrors(table: PluginTable, sink: SinkTraits) -> bool:
 
 
 def _check_time_filters(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
-    """Refuse a filter on the time. A row gets too old without a change, so nothing would remove it from the copy."""
+    """Refuse a filter on the current time, such as one with now(), in a task that captures changes.
+
+    A row gets too old for such a filter without any change in the source, so nothing would remove it from the copy.
+    """
     bound = [streams.bind_transform(plugins.registry, table) for table in streams.list_all_transforms(spec)]
     described = [plugin.describe_names(options) for plugin, options in bound]
     # `run_fields` differ from run to run, as one computed from now() does. A later filter may read them.
@@ -219,9 +222,9 @@ def _check_temporary_slot(spec: TaskSpec, sink: SinkTraits, problems: SpecProble
 
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
-    """Check a queue that gets the changes of several tables.
+    """Refuse the option `hash` of a Redis sink that gets the changes of several tables.
 
-    They may share a stream or a list, because each record names its table, but not a hash.
+    The tables may share a Redis stream or list, because each record names its table.
     """
     if get_traits(table).has_hashes and "hash" in table:
         problems.add(f"{pointer}/hash", "cannot hold a history of several tables", remedy="use stream or list")

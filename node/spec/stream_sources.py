@@ -32,14 +32,20 @@ def has_endpoints(spec: TaskSpec) -> bool:
 
 
 def names_endpoints(spec: TaskSpec) -> bool:
-    """Check whether a task is written like one with endpoints. Its plugin need not be known yet."""
+    """Check whether `[streams]` describes API endpoints: one has a `source`, or the task's URL has `{stream}`.
+
+    Unlike `has_endpoints`, it does not need the source's plugin, which a connection may not have supplied yet.
+    """
     if not spec.streams:
         return False
     return STREAM_PLACEHOLDER in str(spec.source.get("url")) or bool(list_stream_options(spec))
 
 
 def omits_endpoint(spec: TaskSpec, name: str) -> bool:
-    """Check whether a task reads endpoints, but not this one. Unlike a database, an API has only the named tables."""
+    """Check whether a task reads the API endpoints in `[streams]`, and `name` is not among them.
+
+    Such a stream is not collected, whereas the table of a database needs no entry in `[streams]`.
+    """
     return name not in spec.streams and has_endpoints(spec)
 
 
@@ -149,7 +155,7 @@ def _list_parameter_names(query: str) -> set[str]:
 def _join_url(base: str, url: str) -> str:
     """Resolve a URL against the URL of `[source]`, whose query gives default parameters.
 
-    Raises InvalidOption if the result would lie outside that address.
+    Raises InvalidOption if the URL has another scheme, host or port, or if its path has a `..` segment.
     """
     if _PARENT_URL.match(url):  # a response names it, and `EndpointReader` keeps credentials from another origin
         return url
@@ -200,7 +206,10 @@ def _list_parent_names(spec: TaskSpec, name: str) -> list[str]:
 
 
 def _build_parent_request(source: Any) -> PluginTable:
-    """Return the request of a stream without its cursor, because an old parent may have new children."""
+    """Return the request with which an endpoint lists the rows of its parent. Raises InvalidOption.
+
+    Values with `{since}` or `{until}` are left out, because an old parent row may have new children.
+    """
     from plugins.http.options import Endpoint
 
     if not isinstance(source, dict):

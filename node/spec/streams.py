@@ -5,7 +5,7 @@ into their options, and key, mode and transforms are those of the stream. `choos
 the `[streams]` tables and from what the source knows about the stream.
 
 A stream that lacks the key or the cursor field is copied in full, and replaced. If the user has stated `append` or
-`upsert`, it stops instead. But if its stored plan already replaces it, the job goes on, and warns.
+`upsert`, it stops instead. But if earlier runs have already replaced its copy, it goes on, with a warning.
 """
 
 import contextlib
@@ -74,7 +74,10 @@ def find_last_reset(resets: Mapping[str, int], name: str) -> int:
 
 
 def hash_stream_rules(spec: TaskSpec, name: str, registry: PluginRegistry) -> str:
-    """Hash the `[streams]` settings that determine the result of a stream."""
+    """Hash the `[streams]` settings that determine the result of a stream; "" if it has none.
+
+    The stream starts over when this hash changes.
+    """
     rule = merge_stream_rules(spec, name)
     find = registry.get_transform
     transforms = [drop_operational_options(find(table["plugin"]), table) for table in rule.transform]
@@ -106,7 +109,10 @@ def extract_destinations(spec: TaskSpec, registry: Registry) -> list[PluginTable
 
 
 def _drop_default_mode(spec: TaskSpec, table: PluginTable, registry: PluginRegistry) -> PluginTable:
-    """Remove an `append` that the sink does anyway. A stored task may lack it, and it must restart nothing."""
+    """Return a sink of an incremental task without `mode = "append"`, if it would append anyway.
+
+    A stored task may lack that explicit mode, and the difference must not make the task start over.
+    """
     if spec.mode == "incremental" and table.get("mode") == "append":
         with contextlib.suppress(CollectError):  # only other nodes have the plugin
             can_upsert = "upsert" in registry.get_sink_traits(table).modes
@@ -130,7 +136,10 @@ def uses_position(spec: TaskSpec, rule: StreamSpec, registry: PluginRegistry) ->
 
 
 def _reads_inbox(spec: TaskSpec, rule: StreamSpec, source: type[Source]) -> bool:
-    """Check whether a stream comes from files that may be moved away once they are loaded, so that it must add rows."""
+    """Check whether a stream incrementally reads the files that match a pattern.
+
+    Users may move such files away once they are loaded, so a run must add rows, and not replace the copy.
+    """
     path = str(spec.source.get("path"))
     has_many_files = source.tracks_changes and is_stream_pattern(path) and not path.startswith(("http://", "https://"))
     return has_many_files and spec.mode == "incremental" and rule.mode not in ("full", "replace")
@@ -179,7 +188,7 @@ def choose_stream_settings(
         stream: What the source knows about it.
         registry: Finds the sinks and transforms.
         has_cursor: Whether the stream has the field that `choose_cursor_field` returns.
-        was_replaced: Whether the earlier runs of this job have replaced its copy.
+        was_replaced: Whether the earlier runs of this task or command have replaced its copy.
 
     """
     planner = _StreamPlanner(spec, name, stream, registry, has_cursor=has_cursor, was_replaced=was_replaced)
@@ -187,7 +196,10 @@ def choose_stream_settings(
 
 
 class _StreamPlanner:
-    """Makes the decisions of `choose_stream_settings`. Each step may give up the cursor, and add warnings."""
+    """Chooses the cursor of one stream, and the mode and key of each sink, for `choose_stream_settings`.
+
+    Its methods may fall back from the cursor to a full copy, and add warnings to the plan.
+    """
 
     def __init__(
         self,
@@ -254,7 +266,11 @@ class _StreamPlanner:
         )
 
     def _choose_field(self, registry: PluginRegistry) -> str:
-        """Choose the cursor. One of several streams that lacks it is copied in full, unless the user has named it."""
+        """Return the cursor field, `_POSITION` if the source's position is the cursor, or "" for a full copy.
+
+        One of several streams that lacks the field is copied in full, with a warning. Raises Permanent instead if
+        `[streams]` gives this very stream a cursor, or the mode "incremental".
+        """
         spec = self._spec
         rule = self._rule
         if (self._is_one_of_several or self._source.compares_runs) and uses_position(spec, rule, registry):
@@ -278,7 +294,10 @@ class _StreamPlanner:
         return ""
 
     def _choose_inbox_cursor(self) -> None:
-        """Make a stream of files that may be moved away add its rows, unless its runs already replace the copy."""
+        """Give a cursor to a stream of files that may be moved away once loaded, so that its runs add rows.
+
+        If earlier runs have replaced its copy, or it lacks the cursor field, it is copied in full, with a warning.
+        """
         if self._was_replaced or self._missing_field:
             self._warnings.append(REPLACED_INBOX)
             self._field = ""
@@ -286,10 +305,10 @@ class _StreamPlanner:
             self._field = _POSITION
 
     def _drop_keyless_upserts(self, modes: list[str]) -> list[str]:
-        """Give the default mode to the sinks that would upsert without a key. Raises Permanent if they must upsert.
+        """Return `modes` with "", the default mode, for each sink that would upsert without a key.
 
-        The stream then appends its changed rows if the user has asked for it in particular, and is otherwise copied
-        in full.
+        The stream then appends its changed rows or is copied in full, with a warning either way. Raises Permanent
+        instead if the user has stated "upsert" in `[streams]`, or on the sink of a task with a single stream.
         """
         lacking = [index for index, mode in enumerate(modes) if mode == "upsert" and not self._keys[index]]
         if not lacking:
@@ -337,7 +356,10 @@ class _StreamPlanner:
         return chosen
 
     def _require_stated_modes(self, modes: list[str]) -> None:
-        """Raise Permanent if a full copy would replace the rows that the stated mode of a sink promises to keep."""
+        """Raise Permanent if a full copy would replace the rows that the stated mode of a sink promises to keep.
+
+        If earlier runs have already replaced the copy, it only adds a warning.
+        """
         for table, mode, (sink, _) in zip(self._spec.sink, modes, self._sinks, strict=True):
             would_replace = not mode and "replace" in sink.modes
             if not (would_replace and _promises_to_keep_rows(table)):
@@ -419,7 +441,7 @@ def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
 
 
 def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
-    """Return the primary key of the source under its names after the transforms, or else why there is none."""
+    """Return (the source's primary key under its names after the transforms, ""), or ([], why there is none)."""
     declared = {field.name: field.type for field in stream.schema.fields}
     key = [trace_key_field(stream.name, name, declared.get(name, types.NULL), steps) for name in stream.schema.key]
     if "" in key:
@@ -491,11 +513,11 @@ def has_time_filter(spec: TaskSpec, stream: str, registry: PluginRegistry) -> bo
 def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:
-    """Choose the key of a sink for one stream.
+    """Choose the key of a sink for one stream. `key` is the stream's key, from `[streams]` or from the source.
 
-    The sink's own `key` applies if the stream has these fields, and has no key in `[streams]`. The main mesh adds the
-    name of a site to each key. So at a site, `_site` stays in a key only if the source has such a column, or if it is
-    the whole key.
+    The sink's own `key` takes precedence, unless `[streams]` gives one, or this is one of `several` streams and lacks
+    these fields. At a site, `_site` is removed from the key, because the main mesh adds it to each key. It stays if the
+    source has such a column, or if it is the whole key.
     """
     own: list[str] = key if rule.key else table.get("key", [])
     if not own:
@@ -538,7 +560,7 @@ def _choose_sink_mode(sink: SinkTraits, table: PluginTable, rule: StreamSpec, *,
 
 
 def narrow_spec(spec: TaskSpec, stream: StreamPlan | None, registry: PluginRegistry) -> TaskSpec:
-    """Return the spec of a task that collects only this stream. Without a plan, only fill in `{stream}`."""
+    """Return the spec of a task that collects only this stream. If `stream` is None, only fill in `{stream}`."""
     label = get_stream_label(spec.source, registry.get_source(spec.source["plugin"]))
     spec = _keep_schemas(spec)
     if stream is None or not stream.name:
@@ -638,7 +660,7 @@ def locate_stream_sink(table: PluginTable, stream: StreamPlan, registry: PluginR
 
 
 def add_subfolder(table: PluginTable, registry: PluginRegistry) -> PluginTable:
-    """Append `{stream}` to the path of a sink that `makes_subfolders`."""
+    """Return a sink with `/{stream}` added to its path, if it writes a folder and has no `{stream}`; else unchanged."""
     if not makes_subfolders(table, registry):
         return table
     return {**table, "path": f"{table['path'].rstrip('/')}/{STREAM_PLACEHOLDER}"}

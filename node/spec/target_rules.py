@@ -1,4 +1,7 @@
-"""Checks a task with `[targets]` when it is submitted. Only a run checks the targets' values; a sample stands in."""
+"""Checks a task with `[targets]` when it is submitted.
+
+The source is checked with sample values in its placeholders. Only a run fills in the real values of the targets.
+"""
 
 import dataclasses
 from collections.abc import Iterator
@@ -123,7 +126,11 @@ def _is_endless(table: PluginTable) -> bool:
 def check_target_source(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, PluginTable]:
-    """Check the source with sample values. Returns its class and the sample; None if it has no valid sample."""
+    """Check the source of a task with targets, with sample values in its placeholders.
+
+    Returns (its class or None, the source with these values), or (None, {}) if they cannot be filled in. It also writes
+    into `spec.source` what the check adds, such as the plugin of its connection or the digest of its code.
+    """
     renderer = SourceRenderer(None)
     try:
         template = _bind_template(spec, plugins, problems)
@@ -161,7 +168,7 @@ def _report_template_error(error: TemplateError, problems: SpecProblems) -> None
 
 
 def bind_shared_source(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> None:
-    """Give `[source]` the plugin of its connection, and also the address unless a list chooses the connection."""
+    """Copy the connection's plugin into `[source]`, and its address too unless each target has its own connection."""
     try:
         _bind_template(spec, plugins, problems)
     except TemplateError as error:
@@ -169,9 +176,10 @@ def bind_shared_source(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
 
 
 def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> PluginTable:
-    """Bind the source to its connection, and return it.
+    """Add the plugin and the address of its connection to `[source]`, and return that table. Raises TemplateError.
 
-    If the list of targets chooses the connection, a copy of the source is bound to the first one that it could choose.
+    If the connection's name has a placeholder, `[source]` gets only the plugin. The result is then a copy, with the
+    address of the first connection that a target could name.
     """
     template = spec.source
     if has_variable_connection(template):
@@ -213,7 +221,10 @@ def _check_change_source(spec: TaskSpec, problems: SpecProblems) -> None:
 
 
 def _check_site_source(table: PluginTable, problems: SpecProblems) -> None:
-    """Check a crawl. Each target is a small crawl of its own, which by default reads only its URL."""
+    """Check a crawl with targets. Each target is a small crawl of its own, with one URL.
+
+    Unless `depth`, `follow` or `store` is given, it sets `depth = 0` in the table, so that only this URL is read.
+    """
     if not table.keys() & {"depth", "follow", "store"}:
         table["depth"] = 0
     if len(table["urls"]) > 1:
@@ -225,9 +236,10 @@ def _check_site_source(table: PluginTable, problems: SpecProblems) -> None:
 
 
 def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, problems: SpecProblems) -> None:
-    """Set `targets.one_result` if the task needs it, and refuse what the chosen layout cannot do.
+    """Decide whether the sink keeps the rows and state of each target apart, or takes all targets as one result.
 
-    Call it only if the task's plugins are valid.
+    Sets `targets.one_result` in `spec` if the task needs the latter, and reports what the chosen layout cannot do. Call
+    it only if the task's plugins are valid.
     """
     section = spec.targets
     assert section is not None

@@ -70,12 +70,12 @@ def list_used_fields(*sources: PluginTable) -> list[str]:
 
 
 def match_names(template: str, names: Iterable[str]) -> Iterator[str]:
-    """Yield the names that a list could choose with this template."""
+    """Yield those of `names` that `template` could become if its `{target.FIELD}` placeholders were filled in."""
     return (name for name in names if fnmatchcase(name, PLACEHOLDER.sub("?*", template)))
 
 
 def has_variable_host(source: object) -> bool:
-    """Check whether a list chooses a host of this source, which need not be valid."""
+    """Check whether the targets choose a host to which this source sends requests. The source may be unchecked."""
     renderer = SourceRenderer(None)
     with contextlib.suppress(TemplateError):
         renderer.render_source(source if isinstance(source, dict) else {})

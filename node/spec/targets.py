@@ -39,7 +39,7 @@ MAX_LIST_LENGTH = 100_000_000
 FAILED_TARGETS_FILE = "failed-targets.jsonl"
 """The name of the list into which `collect copy` writes the targets that have failed."""
 ROW_LABEL = re.compile(r"\(row [0-9]+\)")
-"""Matches the label that replaces the id of a list's row without a valid one. Such a target never has rows."""
+"""Matches the label, such as "(row 7)", of a target whose entry in the list has no valid id. It never yields rows."""
 _ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 
@@ -143,7 +143,7 @@ class ListBuilder:
         return [*self._targets.values(), *self._errors]
 
     def finish_list(self) -> list[Target]:
-        """Return the targets. Raises Permanent if the list has rows, but none of them is valid."""
+        """Return all targets, including invalid ones. Raises Permanent if there are some, but none is valid."""
         targets = self.list_targets()
         if targets and all(target.error for target in targets):
             first = targets[0]
@@ -213,9 +213,9 @@ def parse_failed_entry(spec: TaskSpec, record: Mapping[str, Any]) -> Target:
 
 
 def format_shard_key(number: int, targets: int) -> str:
-    """Return the key of a shard in a task whose targets form one result.
+    """Return "NUMBER-TARGETS", the key of a shard in a task with `targets.one_result`.
 
-    It includes the number of the shard's targets, because the job that publishes the result knows only this key.
+    The key says how many targets the shard has, because the job that publishes the result knows only the keys.
     """
     return f"{number}-{targets}"
 
@@ -232,7 +232,7 @@ def get_list_source(task: Mapping[str, Any]) -> PluginTable:
 
 
 def require_few_logs(targets: list[Target]) -> None:
-    """Raise Permanent if the list is too long for a source that `captures_changes`."""
+    """Raise Permanent if there are more than `MAX_LOGS` targets. Call it for a source that `captures_changes`."""
     if len(targets) > MAX_LOGS:
         problem = f"the list has {len(targets):,} targets, but a task follows the changes of at most {MAX_LOGS}"
         raise Permanent(problem, remedy="shorten it, or copy incrementally by a column", code="targets")

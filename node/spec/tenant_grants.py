@@ -24,7 +24,11 @@ UPSTREAM = "upstream"
 def list_upstream_grants(
     secrets: Iterable[str], connections: Iterable[str], programs: Iterable[str]
 ) -> tuple[str, ...]:
-    """Return `secrets` for the policy of the tenant `upstream`. No secret has `@` or `:` in its name."""
+    """Encode the secrets, connections and programs that a site allows the tasks of its main mesh, as one list.
+
+    It becomes `secrets` in the policy of the tenant `upstream`. Connections are "NAME@default" and programs are
+    "program:NAME", which cannot be mistaken for secrets, as these have no `@` or `:` in their names.
+    """
     return (*secrets, *(f"{name}@{DEFAULT}" for name in connections), *(f"program:{name}" for name in programs))
 
 
@@ -37,7 +41,10 @@ def may_run_program(policy: TenantPolicy, name: str) -> bool:
 
 
 def qualify_tenant(tenant: str, epoch: int) -> str:
-    """Return a name for use in keys, which differs from that of every deleted tenant of the same name."""
+    """Return "TENANT.EPOCH" for use in keys, which sets a tenant apart from deleted ones of the same name.
+
+    With the epoch 0, it is the plain name.
+    """
     return f"{tenant}.{epoch}" if epoch else tenant
 
 

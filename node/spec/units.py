@@ -103,9 +103,10 @@ AMOUNT_PARSERS = {
 
 
 def parse_amounts(table: Any, problems: SpecProblems, pointer: str = "") -> Any:
-    """Replace each duration, size and rate in the table and its sections by a number. Report and omit invalid ones.
+    """Return a copy of a task's table in which each duration, size and rate is a number, also in its sections.
 
-    `table` may be any decoded JSON value; only tables are changed.
+    Invalid ones are reported and omitted. `table` may be any decoded JSON value; anything but a table is returned as it
+    is.
     """
     if not isinstance(table, dict):
         return table

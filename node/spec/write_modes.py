@@ -1,8 +1,8 @@
-"""Decides whether a job may write to a destination that has rows: go on, reload by key, ask or refuse.
+"""Decides whether a run may write to a destination that has rows: go on, reload by key, ask or refuse.
 
-`collect copy` takes the facts from an inspection of its sinks, and a node takes them from the history of the task.
+`collect copy` learns what a destination holds by inspecting its sinks, and a node from the history of the task.
 
-Invariant: the user's confirmation is not an input of the decision. It lets a job go on in the mode of its options, and
+Invariant: the user's confirmation is not an input of the decision. It lets a run go on in the mode of its options, and
 never changes that mode.
 """
 
@@ -25,7 +25,10 @@ _LIST_OPTIONS = ("database", "schema", "table", "collection", "sheet", "function
 
 
 class Content(enum.StrEnum):
-    """What a destination holds, as one job sees it. The value describes it in a question."""
+    """What a destination holds, from the view of the task or `collect copy` that is about to write there.
+
+    The value is the phrase that describes it when the user is asked to confirm.
+    """
 
     NOTHING = "no rows"
     OWN_COPY = "an earlier copy of this source"
@@ -34,7 +37,7 @@ class Content(enum.StrEnum):
     OTHER_FILTER = "a copy of this source with another filter"
     OTHER_LIST = "the result of another list of targets"
     COMPLETE_COPY = "a complete copy of this source"
-    """Only a job that copies a sample sees this. To any other job, such a copy is `OWN_COPY`."""
+    """Only a run that copies a sample sees this. To any other run, such a copy is `OWN_COPY`."""
     FOREIGN = "data that is not known to be a copy of this source"
 
     @property
@@ -43,7 +46,7 @@ class Content(enum.StrEnum):
 
 
 class Decision(enum.Enum):
-    """Whether a job may write to one destination, or what the user must be asked first."""
+    """Whether a task or `collect copy` may write to one destination, or what the user must be asked first."""
 
     GO_ON = enum.auto()
     RELOAD = enum.auto()
@@ -63,8 +66,8 @@ class PlannedWrite:
         mode: "replace", "append" or "upsert".
         is_stated: The user has named this mode, or a key.
         refreshes: The run starts over and drops all rows, in any mode.
-        lacks_cursor: The job is incremental, and has no cursor for this destination.
-        deletes: The upsert deletes rows, by `on_delete` or its filter, and would take the present ones for its own.
+        lacks_cursor: The run is incremental, and has no cursor for this destination.
+        deletes: The upsert deletes rows, by `on_delete` or its filter, and could delete those already there.
         is_blocked: The destination cannot be written in this mode.
 
     """
@@ -79,7 +82,7 @@ class PlannedWrite:
 
 
 def decide_write(write: PlannedWrite) -> Decision:
-    """Return the answer of the first rule that applies."""
+    """Decide whether a run may write to a destination, must reload it by key, needs confirmation, or is refused."""
     drops_rows = write.refreshes or write.mode == "replace"
     rules = (
         (write.content is Content.NOTHING, Decision.GO_ON),
@@ -97,7 +100,7 @@ def decide_write(write: PlannedWrite) -> Decision:
 
 
 def describe_question(write: PlannedWrite) -> str:
-    """Say what the job would do, as a phrase that follows the word "would". Returns "" if there is nothing to ask."""
+    """Say what the run would do, as a phrase that follows the word "would". Returns "" if there is nothing to ask."""
     verb = {"replace": "replace", "append": "add to", "upsert": "overwrite the rows with the same key in"}[write.mode]
     effects = {
         Decision.ASK_MODE: f"{verb} {write.content}",
@@ -124,7 +127,7 @@ def hash_filter(spec: TaskSpec) -> str:
 
 
 def hash_target_list(spec: TaskSpec) -> str:
-    """Return a digest of the place from which a task with one result reads its targets; "" for any other task.
+    """Return a digest of the place from which a task with `one_result` reads its targets; "" for any other task.
 
     The entries of a list are expected to change between runs, so they are no part of the digest. Neither is a query
     that selects them. All lists that are written into the task itself have the same digest.

@@ -58,15 +58,15 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
     return await read_sink_history(plugins, 0)
 
 
-def refuse_weekly_run(info: JobInfo, before: StreamPlan) -> None:
+def refuse_full_sweep(info: JobInfo, before: StreamPlan) -> None:
     """Raise Permanent if a command with `on_delete` leaves out the cursor with which a table was copied `before`.
 
     A target has one bookmark, so this run would drop the cursor, which alone shows that the source was restored.
     """
     spec = info.spec
     is_full = (merge_stream_rules(spec, before.name).mode or spec.mode) == "full"
-    is_weekly = not info.job.run_policy.tracks_edits and is_full and before.cursor_field and deletes_rows(spec.sink[0])
-    if not (is_weekly and issubclass(info.source_class, ListsKeys)):
+    is_sweep = not info.job.run_policy.tracks_edits and is_full and before.cursor_field and deletes_rows(spec.sink[0])
+    if not (is_sweep and issubclass(info.source_class, ListsKeys)):
         return
 
     remedy = f"add --incremental {shlex.quote(before.cursor_field)}"

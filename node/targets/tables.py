@@ -37,7 +37,7 @@ from node.spec.schedule import format_run_instant
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import REPEATED_ROWS, hash_stream_rules, merge_stream_rules
 from node.targets.origins import hash_reading, hash_source
-from node.targets.starts import KnownTable, read_valid_history, refuse_weekly_run
+from node.targets.starts import KnownTable, read_valid_history, refuse_full_sweep
 from node.targets.states import TargetTableState, decode_table_state, encode_table_state
 from plugins.capabilities import IdentifiesServer, ServerIdentity
 from state.facts import BoundNames, StreamPlan, StreamState
@@ -156,7 +156,7 @@ class TablePlanner(planning.RunPlanner):
             if state is not None:
                 plan = replace(state.stream.plan, name=name)  # a table has no name while it is the only one
                 if not refreshes:
-                    refuse_weekly_run(self._info, plan)
+                    refuse_full_sweep(self._info, plan)
                 states[name] = self._restore_stream(replace(state.stream, plan=plan), identity)
                 names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
                 self._plugins.binder.add_earlier_names(names)

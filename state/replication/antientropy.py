@@ -47,7 +47,8 @@ A larger number means more idle traffic, but fresher knowledge of the other repl
 FAR_INTERVAL = 5.0
 """The shortest time between two digests to a peer in another region, in seconds.
 
-A longer time gives larger messages that compress better, but the copy in that region is older.
+It applies once this node has been in sync with that peer; until then `NEAR_INTERVAL` does. A longer time gives larger
+messages that compress better, but the copy in that region is older.
 """
 NEAR_SNAPSHOT_INTERVAL = 3.0
 """The seconds between two offers of a slot's snapshot to a peer in this region. A snapshot takes a while to arrive."""
@@ -126,7 +127,7 @@ class SyncSchedule:
             self.next_round_at = min(self.next_round_at, now)
 
     def start_round(self, urgent: Iterable[NodeId], now: float) -> None:
-        """Queue a digest for the `urgent` peers, for peers that are offered stray slots, and for a few in turn."""
+        """Queue a digest for the `urgent` peers, for those named in `activate_strays`, and for a few others in turn."""
         self.next_round_at = now + NEAR_INTERVAL
         self._strays_active_until = {peer: until for peer, until in self._strays_active_until.items() if now < until}
         self._queued.update(urgent, self._strays_active_until.keys() & self.peers)
@@ -156,7 +157,10 @@ class SyncSchedule:
         self._strays_active_until[peer] = now + STRAY_ACTIVE_TIME
 
     def should_offer_strays(self, peer: NodeId, now: float) -> bool:
-        """Decide whether the peer's next digest comes with an offer of its slots that this node no longer owns."""
+        """Decide whether the peer's next digest comes with an offer of its slots that this node no longer owns.
+
+        If so, the offer is recorded as sent.
+        """
         is_overdue = now >= self._strays_offered_at.get(peer, -math.inf) + STRAY_INTERVAL
         if not (is_overdue or peer in self._strays_active_until):
             return False
@@ -204,7 +208,7 @@ class SharedSlots:
     """Tracks which slots this node compares with each peer, and caches the root hash over them.
 
     A slot is *shared* with a peer if both nodes should hold it. It is a *stray* if this node stores it, but only the
-    peer should. Add a slot to `changed` whenever its heads change.
+    peer should. Add a slot to `changed` whenever its ledger gets new envelopes.
     """
 
     def __init__(self, me: NodeId, ledgers: Mapping[int, Ledger]) -> None:
@@ -254,7 +258,10 @@ class SharedSlots:
         return collect_digests(self._ledgers, self._strays.get(peer, ()))
 
     def take_peers_with_new_strays(self) -> set[NodeId]:
-        """Return the peers that have got another stray since the last call, or one of whose strays has changed."""
+        """Return the peers to which this node has new data to offer since the last call, and reset that set.
+
+        Such data is in a *stray*: a slot that this node still stores, but that the peer should hold instead.
+        """
         self._index_changes()
         peers = self._peers_with_new_strays
         self._peers_with_new_strays = set()
@@ -294,7 +301,10 @@ def collect_digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict
 def find_missing_ranges(
     local_heads: Mapping[Writer, int], peer_heads: Mapping[Writer, int]
 ) -> list[tuple[Writer, int, int]]:
-    """Return `(author, first, last)` for the envelopes that this node has and the peer lacks."""
+    """Return `(author, first, last)` for the envelopes that this node has and the peer lacks.
+
+    Both arguments map each author to the sequence number of its last envelope on that node.
+    """
     return sorted(
         (author, peer_heads.get(author, 0) + 1, head)
         for author, head in local_heads.items()

@@ -193,8 +193,10 @@ class CopyTracker:
                 self._send_query(node, slots, now)
 
     def _send_query(self, node: NodeId, slots: list[int], now: float) -> None:
-        """Ask about up to MAX_QUERY_SLOTS slots, starting at a different slot each time. The pause doubles while the
-        node does not answer.
+        """Ask a node to confirm that it has these slots on its disk, and set the time of the next query.
+
+        One query names up to `MAX_QUERY_SLOTS` slots; of more, a different part is taken each time. The pause doubles
+        while the node does not answer.
         """
         self._query_number += 1
         first = self._query_number * MAX_QUERY_SLOTS % len(slots) if len(slots) > MAX_QUERY_SLOTS else 0

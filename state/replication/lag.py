@@ -16,11 +16,11 @@ from state.replication.antientropy import NEAR_INTERVAL
 from state.replication.replicator import Replicator
 
 REPORT_TTL = 3.0
-"""Seconds for which another node's report of its heads counts. Replicas that are equal send none."""
+"""Seconds for which a replica's report of its last sequence numbers (`Heads`) counts. Equal replicas send none."""
 
 
 class ReplicationLag:
-    """Measures how far this node lags, from the heads that replicas send each other when their digests differ."""
+    """Measures how far this node lags, from the sequence numbers that replicas exchange when their digests differ."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
@@ -52,7 +52,7 @@ class ReplicationLag:
         return now - oldest
 
     def record_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
-        """Count the envelopes that this node lacks, given the last sequence numbers that another replica has."""
+        """Record how many envelopes this node lacks, given the last sequence numbers that another replica has."""
         ledgers = self._replicator.ledgers
         placement = self._replicator.placement
         missing = 0

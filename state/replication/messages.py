@@ -24,6 +24,7 @@ class Envelopes(ReplicaMessage, frozen=True, array_like=True):
     """Carries encoded envelopes to a replica, which answers with `StoredAck` when they are durable there.
 
     The author of new facts sends it to the other replicas at once. Any replica sends it to a peer that lacks envelopes.
+    The node that keeps a slot's copy in another region does not answer, because no write waits for it.
 
     Attributes:
         more: Whether a resend was cut off at its size limit, so that the receiver must ask for the rest.
@@ -163,7 +164,7 @@ class Resend(msgspec.Struct, frozen=True):
     """The effect that asks the driver to read envelopes from the log, and to send up to about 4 MiB of them to a peer.
 
     Attributes:
-        ranges: The slot, the author, and the first and last sequence number of each run of envelopes.
+        ranges: The slot, the author, and the first and last sequence number of each range of envelopes.
 
     """
 
@@ -191,7 +192,8 @@ class WriteSettled(msgspec.Struct, frozen=True):
 
     Attributes:
         write_id: The id that `Replicator.write` has returned.
-        level: The number of disks on which the write is durable. 0 if it could not be made durable in time.
+        level: The number of disks on which the write is known to be durable, of which at most 2 are counted. 0 if this
+            node's own disk did not store it in time.
 
     """
 

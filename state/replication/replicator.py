@@ -126,8 +126,9 @@ class Replicator:
 
     Args:
         client_id: Returns a fresh random id for each CRDT document.
-        on_change: Called as `on_change(slot, changes, author)` as soon as facts become known here. It returns the keys
-            for which it has meanwhile reported newer facts.
+        on_change: Called as `on_change(slot, changes, author)` as soon as facts become known here. It may restore
+            archived submissions to which they refer, and returns the keys of the restored facts, which are then not
+            reported again.
         on_gone: Called as `on_gone(slot, submissions)` when submissions leave memory, because they were archived or
             dropped.
         check: Called with each fact that is decoded. It raises ValueError if no node could use the fact.
@@ -239,8 +240,10 @@ class Replicator:
         return write_id
 
     def load_envelope(self, data: bytes) -> Envelope | None:
-        """Apply an envelope from this node's log at start. Returns None if the ledger cannot take it, for
-        example because damage left a gap.
+        """Apply an envelope from this node's log at start, and return it decoded.
+
+        Returns None if the ledger cannot take it, for example because damage left a gap. Raises BadEnvelope if the
+        bytes are not an envelope.
         """
         item = envelopes.decode_envelope(data)
         try:
@@ -334,7 +337,11 @@ class Replicator:
     # ---- events
 
     def on_log_appended(self, serial: int) -> None:
-        """Settle this node's writes and acknowledge those of others, now that the log has made an append durable."""
+        """Handle the news that the `Append` with this serial is durable.
+
+        The envelopes of other nodes in it are acknowledged. This node's own writes are reported with `WriteSettled`,
+        unless they still wait for another replica.
+        """
         stored: dict[NodeId, list[tuple[int, str, int]]] = {}
         for write_id, sender, names in self._appending.pop(serial, []):
             if sender is not None:
@@ -394,7 +401,7 @@ class Replicator:
     ) -> None:
         """Record a change of the placement or of the live members.
 
-        New members get a digest at once, and writes that waited only for dead replicas settle.
+        New members get a digest at once, and writes stop waiting for replicas that have died.
 
         Args:
             far: The live nodes of other regions.
@@ -445,7 +452,7 @@ class Replicator:
             self._waiting.append((0, sender, names))
 
     def _request_missing(self, sender: NodeId, slot: int, now: float) -> None:
-        """Send this node's heads for a slot in which something is missing, at most five times a second."""
+        """Ask a peer for the missing envelopes of a slot by sending it `Heads`, at most five times a second."""
         if self._heads_sent_at.get((sender, slot), -1.0) + 0.2 > now:
             return
         self._heads_sent_at[sender, slot] = now
@@ -510,7 +517,7 @@ class Replicator:
             self._effects.append(Send(sender, messages.Digest(root)))
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
-        """Send a peer the heads of the slots whose digests differ from those that it has sent."""
+        """Compare a peer's digest of each slot with this node's, and answer with `Heads` for the slots that differ."""
         shared = self._shared_slots.collect_shared(sender)
         differing = {}
         for slot, digest in slots.items():
@@ -535,8 +542,10 @@ class Replicator:
         return self.placement.is_valid_slot(slot) and node in self.placement.get_holders(slot)
 
     def _compare_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], *, answer: bool) -> None:
-        """Send a peer the envelopes that it lacks, judging by its heads. With `answer`, also request those missing
-        here.
+        """Send a peer the envelopes that it lacks, given its last sequence number for each slot and author.
+
+        If some of them were compacted, it gets the slot's snapshot instead. With `answer`, also ask the peer for the
+        envelopes that this node lacks.
         """
         ranges: list[tuple[int, str, int, int]] = []
         wanted: dict[int, dict[str, int]] = {}

@@ -58,7 +58,7 @@ Its pages start at `MIN_PAGE_ROWS` and double, because most callers need only th
 """
 ROWS_PER_INDEXING_STEP = 100_000
 _OTHER_ROWS = ""
-"""The submission id under which `row_heads` stores a slot's default heads, for rows without an entry of their own."""
+"""The submission id under which the table `row_heads` stores a slot's default entry, for rows that have none."""
 
 Heads = Mapping[Writer, int]
 
@@ -179,7 +179,7 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
 
 
 def select_heads(heads: Heads, facts: Iterable[StoredFact]) -> dict[Writer, int]:
-    """Return the heads of the authors of these facts."""
+    """Return the entries of `heads`, the last sequence number by author, for the authors of these facts."""
     authors = {parse_author(fact.key) for fact in facts}
     return {author: heads.get(author, 0) for author in authors if author is not None}
 
@@ -247,9 +247,10 @@ class Archive:
             self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED_VERSION}")
 
     def _update_index(self, on_progress: Callable[[int], None]) -> None:
-        """Index what another program has changed, such as an earlier version. Raises CorruptData.
+        """Update the index tables for rows that another program has changed, such as an earlier version.
 
-        Months of history take minutes. So it commits in steps, and a start that is interrupted loses little.
+        Months of history take minutes, so it commits in steps, and a start that is interrupted loses little. Raises
+        CorruptData.
         """
         db = self._writer
         ensure_index(db)
@@ -277,7 +278,7 @@ class Archive:
         self._put_heads(slot, _OTHER_ROWS, self._read_snapshot_heads(slot))
 
     def _read_snapshot_heads(self, slot: int) -> Heads | None:
-        """Return the heads of a slot's stored snapshot, or None if it is missing or unreadable.
+        """Return each author's last sequence number in a slot's stored snapshot. None if that is missing or damaged.
 
         Damage is not reported here, because loading the snapshot does that.
         """
@@ -481,9 +482,11 @@ class Archive:
         return sorted(filter(exists.get, exists))
 
     def list_missed_rows(self, slot: int, heads: Heads) -> list[str]:
-        """Return the ids of the rows of which a replica with these heads may lack a fact.
+        """Return the ids of the slot's archived submissions of which another replica may lack a fact.
 
-        A fact about an archived submission brings it back into memory, and it is archived again with later heads.
+        `heads` has the last sequence number of each author on that replica. It is compared with the numbers that were
+        stored with each row. These stay current, because a new fact brings its submission back into memory, and it is
+        then archived again.
         """
 
         @functools.cache
@@ -550,7 +553,7 @@ class Archive:
             limit = min(2 * limit, MAX_PAGE_ROWS)
 
     def iter_old_rows(self, before_ms: int) -> Iterator[tuple[int, str]]:
-        """Yield the slot and id of each stored row that has ended before this time and is not lasting, oldest first."""
+        """Yield the slot and id of each committed row that ended before this time and may expire, oldest first."""
         query = (
             "select ended_ms, rowid, slot, batch from archived where lasting = 0 and ended_ms < ?"
             " and (ended_ms, rowid) > (?, ?) order by ended_ms, rowid limit ?"
@@ -589,7 +592,7 @@ class Archive:
         return list(earliest.values())
 
     def find_batch_slots(self, tenant: str, batch: str) -> set[int]:
-        """Return the slots in which a batch may have rows."""
+        """Return the slots in which a task batch may have archived submissions."""
         staged = {slot for slot, row in self._list_staged_batch_rows() if (row.tenant, row.batch) == (tenant, batch)}
         query = (
             "select distinct slot from row_states indexed by batch_by_id where batch = ? and tenant = ? and batch <> ''"

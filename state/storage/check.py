@@ -64,8 +64,10 @@ class AuditResult(NamedTuple):
 
 
 def audit_archive(path: Path, after: tuple[int, str], limit: int) -> AuditResult:
-    """Check the next `limit` rows after the key `after`. The first call also checks all snapshots and the
-    structure of the file.
+    """Check the next `limit` rows of the archive for damage, starting after the slot and submission id `after`.
+
+    The first call passes `(-1, "")`, and also checks all snapshots and the structure of the file. A `limit` of -1
+    checks all rows. Raises OSError if the file cannot be read just now.
     """
     rows = 0
     size = 0

@@ -71,7 +71,7 @@ class UnreadableStorage(Exception):
 
 
 class TornWrite(NamedTuple):
-    """An interrupted write that recovery cut off."""
+    """An incomplete write at the end of the log, left by a crash. `Log.open` has cut its `bytes` off at `offset`."""
 
     path: Path
     offset: int
@@ -215,10 +215,11 @@ class Log:
         salvage: bool = False,
         cipher: Cipher = PLAIN,
     ) -> "Log":
-        """Read every record, oldest first, and prepare to append.
+        """Pass every record to `on_record`, oldest first, and start a new file to append to.
 
-        Raises LogDamaged if the log is damaged and `salvage` is not set; nothing is changed then. Raises
-        UnreadableStorage for a later version, Undecryptable and OSError.
+        An interrupted write at the end is cut off. With `salvage`, damaged files are rewritten with only their intact
+        records; without it, damage raises LogDamaged and nothing is changed. Raises UnreadableStorage for another
+        version, Undecryptable and OSError.
         """
         folder.mkdir(parents=True, exist_ok=True)
         log = cls(folder, cipher)
@@ -241,7 +242,11 @@ class Log:
     def _recover_file(
         self, scan: _FileScanner, on_record: Callable[[bytes, LogLocation], None], before: int, *, last: bool
     ) -> int:
-        """Pass the records of one file to `on_record` and return their number."""
+        """Pass the records of one file to `on_record` and return their number.
+
+        If this is the `last` file, an interrupted write at its end is cut off. Any other damage raises LogDamaged,
+        whose message counts the `before` records of earlier files too.
+        """
         count = 0
         for offset, kind, payload in scan.iter_records():
             if kind == ENVELOPE:

@@ -26,7 +26,7 @@ MIN_SEASON_VALUES = 2
 MAX_SEASON_VALUES = 8
 """The number of values kept for each season."""
 LEVEL_WINDOW = 7
-"""The number of recent values that determine the level."""
+"""The number of recent values that determine the level: how far runs now lie above or below their usual values."""
 LEVEL_SHIFT_STREAK = 5
 MAX_DEVIATIONS = 3.0
 ERROR_QUANTILE = 0.8
@@ -63,7 +63,10 @@ class _SeasonValues:
 
 
 def _number_season(season: Season) -> int:
-    """Return the number of a season: 0 for none, then eight per hour, for any weekday and for each of the seven."""
+    """Return the number under which a `Season` (an hour and a weekday) is stored, or 0 for the empty one.
+
+    Each hour of the day has eight numbers: one for that hour on any day, and one for each of the seven weekdays.
+    """
     if not season:
         return 0
     hour_number = 1 + 8 * season[0]
@@ -71,7 +74,7 @@ def _number_season(season: Season) -> int:
 
 
 class Baseline:
-    """The usual values of one metric, by season.
+    """The usual values of one metric of a task's runs, by season (hour of the week).
 
     An unusual value differs from the expected value by more than `min_delta`, and by more than `min_ratio` of it.
     """

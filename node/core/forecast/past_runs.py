@@ -23,7 +23,7 @@ from state.facts import FactKind, RunFact, RunSample, StreamProfile, Totals, dec
 from state.summaries import is_run_pruned
 
 MAX_RECENT_RUNS = 60
-"""Runs that are judged when a node begins to learn, and whose anomalies are kept."""
+"""The number of latest runs that a node checks for anomalies when it reads a task's history, and keeps with them."""
 MAX_TRAINING_RUNS = 2100
 """Runs that a node learns from: a week of runs every five minutes."""
 SAMPLES_PER_HOUR = 3
@@ -67,7 +67,10 @@ def _count_failed_attempts(run: RunFacts) -> int:
 
 
 def select_run_samples(old_runs: TaskFacts, desired: merge.DesiredState) -> list[RunSample]:
-    """Return the samples to keep from these runs and summaries, oldest first."""
+    """Return the figures to keep of pruned runs for forecasts: the last `SAMPLES_PER_HOUR` of each hour of the week.
+
+    The samples of earlier summaries are included, and the oldest comes first.
+    """
     by_time = {item.scheduled_ms: item for summary in old_runs.summaries for item in summary.samples}
     # Retries, replays and runs of some targets do only a part of the work, so they are no samples.
     limited_runs = {request.run for request in desired.requests if request.kind != "run" or request.targets}
@@ -147,7 +150,7 @@ class PastRuns:
         self._last_learned = ""
 
     def is_current(self, facts: TaskFacts, effective: EffectiveSpec) -> bool:
-        """Check whether the task has the same definition, and no run has changed after it could have been learned."""
+        """Check whether these statistics still hold: the task has the same spec, and no earlier run has changed."""
         return self.effective is effective and self._late_changes == facts.runs.late_changes
 
     def learn_new_runs(self, facts: TaskFacts, desired: merge.DesiredState) -> None:
@@ -285,7 +288,10 @@ def find_past_runs(facts: TaskFacts, effective: EffectiveSpec, desired: merge.De
 
 @lru_cache(maxsize=1024)
 def _has_seasons(schedule: str) -> bool:
-    """Check whether a periodic schedule is due at most once a minute and at least once a week."""
+    """Check whether forecasts for this schedule should depend on the hour of the week.
+
+    They do if it is due at most once a minute and at least once a week.
+    """
     first = find_next_instant(schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
     return dt.timedelta(minutes=1) <= find_next_instant(schedule, "UTC", first) - first <= dt.timedelta(days=7)
 

@@ -75,7 +75,10 @@ def merge_profiles(streams: Mapping[str, StreamProfile], more: Mapping[str, Stre
 
 
 def trim_profiles(streams: dict[str, StreamProfile], read: int) -> dict[str, StreamProfile]:
-    """Return the profiles to store. Empty if they miss some `read` records, as after a retry or a new steward."""
+    """Return the stream profiles to store with a run, without their fields if they exceed `MAX_PROFILE_BYTES`.
+
+    Returns `{}` if their record counts do not add up to `read`, as after a retry or a change of steward.
+    """
     if sum(profile.records for profile in streams.values()) != read:
         return {}
     if len(msgspec.msgpack.encode(streams)) <= MAX_PROFILE_BYTES:

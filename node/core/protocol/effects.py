@@ -30,7 +30,10 @@ class SetRate(msgspec.Struct, frozen=True):
 
 
 class SavePromises(msgspec.Struct, frozen=True):
-    """Write these promises of a voter to disk, after all earlier ones. Then call `on_promises_saved(serial)`."""
+    """Asks the runtime to write these encoded `VoterRecord`s of majority leases to disk, after all earlier ones.
+
+    The runtime then calls `on_promises_saved(serial)`.
+    """
 
     serial: int
     items: list[bytes]

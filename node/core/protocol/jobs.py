@@ -40,7 +40,10 @@ from state.facts import (
 )
 
 AFTER_ALL_TRANSFORMS = 1 << 16
-"""The number of passed transforms that marks a dead letter as refused by a sink; see `Replay.passed`."""
+"""The step number that a replay assumes for a dead letter which a sink has refused.
+
+Its entry in `Replay.passed` is one less, which still exceeds the number of transforms of any task.
+"""
 CONNECTION_TEST = "test-connection"
 """The `shard` in the key of a job of the kind "try" that only connects and signs in."""
 HEALTH_CHECK = "health-check"
@@ -50,7 +53,7 @@ CONCURRENCY_HINT = "concurrency"
 LIST_HINT = "in_list"
 """Key in `Job.hints` that tells a plugin that it reads one of several targets whose rows form one result."""
 ACCEPT_NEW_HINT = "accept_new"
-"""Key in `Job.hints` that makes a command with targets ignore the sink's record of accepted columns."""
+"""Key in `Job.hints` that makes `collect copy` with targets ignore the sink's record of accepted columns."""
 PUBLISHED_STREAMS_HINT = "published_streams"
 """Key in `Job.hints` of a retry that plans again. It maps each stream that is already published to its generation."""
 RETRIED_RUN_HINT = "retried_run"
@@ -108,11 +111,11 @@ class JobKind(enum.StrEnum):
     INSPECT = "inspect"
     """Describe the streams of a source and their destinations."""
     TAKE_OVER = "take-over"
-    """Make a command the owner of foreign destinations."""
+    """Make `collect copy` the owner of destinations that it has not written."""
     ROLL_BACK = "roll-back"
-    """Withdraw the failed refreshes of a command."""
+    """Withdraw the failed full refreshes of `collect copy`, so that its published generation continues."""
     DISCARD = "discard"
-    """Remove the rows that a command has not published."""
+    """Remove the rows that `collect copy` has staged but not published."""
     OMISSIONS = "omissions"
     """Find the tables, views, indexes and types that a copy lacks."""
     SERVE = "serve"
@@ -132,7 +135,7 @@ class JobKind(enum.StrEnum):
     ERASE_TARGET = "erase-target"
     """Delete the rows of one target."""
     INSPECT_TARGETS = "inspect-targets"
-    """Describe the tables of a command that has targets."""
+    """Describe the tables of a `collect copy` that has targets."""
     TARGET_SLOTS = "target-slots"
     """Measure or drop the replication slots of all targets."""
 
@@ -252,7 +255,8 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
         rejected: The number of rows that are still missing because earlier runs have rejected them.
         rejected_until: The last run that `rejected` covers.
         run_letters: The number of dead letters that all attempts at the job's run have stored so far.
-        aliases: For a named append, digests of the source by its server and by its address. Either finds the bookmark.
+        aliases: For a named copy that appends rows, digests of the source by its server and by its address. Either
+            finds the bookmark.
 
     """
 
@@ -272,7 +276,11 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def hash_position(position: Any) -> int:
-    """Hash a position as JSON. A run may have too many shards to send their positions with one job."""
+    """Return a checksum of a position's JSON form, or 0 if it has none.
+
+    The job that publishes a run compares these checksums with the sinks. It does not get the positions themselves,
+    because a run may have too many shards for that.
+    """
     try:
         plain = msgspec.json.decode(msgspec.json.encode(position))
     except (TypeError, ValueError, msgspec.MsgspecError):  # only a sink that stores no positions accepts this
@@ -292,9 +300,9 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         dead: The number of records that they have rejected as dead letters.
         skipped: The number of records that they have filtered out.
         complete: Whether no shard has failed.
-        had_records: Whether an earlier run has published records.
+        had_records: Whether an earlier run may have published records. It is meaningful only if `records` is 0.
         related: The jobs of other streams that must be published together with this one.
-        selectors: The selectors that the shards have tried and matched on a list of pages; see `run_notes`.
+        selectors: The selectors that the shards have tried and matched on a list of web pages; see `run_notes`.
 
     """
 
@@ -338,7 +346,7 @@ class StepsInput(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class ReportHeader(TypedDict):
-    """The fields that a report repeats from its job."""
+    """The fields that a `JobReport` copies from its job."""
 
     key: JobKey
     token: Token
@@ -358,7 +366,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         is_command: Whether the job belongs to a command such as `collect copy`. Read `run_policy` instead.
         is_first_run: Whether the task has had no other run and takes over no sink, so that its sinks have none of its
             rows.
-        checkpoint_key: The key that `node.execution.host.checkpoints` uses. Empty for bulk tasks without a transform.
+        checkpoint_key: The key that `node.execution.host.checkpoints` uses. Empty for a task in a `BulkGroup` that has
+            no transform.
 
     What to read:
         plan: The shard to run.
@@ -378,7 +387,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             mesh, unless a steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
 
     Where and how fast to run:
-        host: The name of the node that runs the job, for errors that the job stores itself. Empty for a bulk task.
+        host: The name of the node that runs the job, for errors that the job stores itself. Empty for a task in a
+            `BulkGroup`.
         sink_nodes: The node that runs each sink, or "" for the job's own node. Empty if that node runs all sinks.
         pause: Whether the job runs only under its slot's majority lease (`on_partition = "pause"`).
         rate: This shard's share of the task's `limits.rate`, in units per second.
@@ -390,8 +400,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         names: The tables and columns that earlier runs have bound or found, or that the user has accepted.
         run_names: The further names that earlier attempts and retries of this run have bound. Only for a solo job.
         earlier_tables: The `ChangePosition.tables` of the last checkpoint. Only for a change stream that starts over.
-        base: The counts of the shard's earlier attempts. Reports repeat them, because a job that is still running may
-            be leased again, and the steward's totals then include a part of that job.
+        base: The counts of the shard's earlier attempts. Reports send them back, because the steward's own totals may
+            already include a part of this job, if the job was leased again while it ran.
 
     For a job that plans:
         notes: The source state that earlier runs have left.
@@ -402,7 +412,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         reload: The revision at which the user last had all streams read again by key.
 
     For a task with targets:
-        targets: The ids of the only targets that the run collects. Empty if it collects all.
+        targets: The ids of the targets to which the run is limited. Empty if it collects all targets.
         target_resets: Maps a target's id to the revision at which the user last refreshed it.
         target_reloads: Maps a target's id to the revision at which the user last had it read again by key.
         target: The id of the target to which a worker has narrowed the job; see `node.targets.scope`.
@@ -494,7 +504,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return {"key": self.key, "token": self.token, "attempt": self.attempt, "base": self.base}
 
     def with_related(self, jobs: "Iterable[Job]") -> "Job":
-        """Return a job that publishes, with these jobs as its `ShardResults.related`."""
+        """Return a copy of this publishing job that also publishes the streams of `jobs` (`ShardResults.related`)."""
         assert self.results is not None
         return msgspec.structs.replace(self, results=msgspec.structs.replace(self.results, related=tuple(jobs)))
 
@@ -502,8 +512,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one submission and shape. They differ only in their key and the plain options of their source.
 
-    `node.spec.shape_keys` says which options are plain. A bundle is equivalent to the list of its jobs, but a `Job`
-    object is built only when one is needed.
+    A solo job reads and publishes a whole run. `node.spec.shape_keys` says which options are plain. A bundle is
+    equivalent to the list of its jobs, but a `Job` object is built only when one is needed.
     """
 
     first: Job
@@ -726,15 +736,15 @@ ReportT = TypeVar("ReportT", bound=BaseReport)
 
 
 def convert_report(report: BaseReport, report_type: type[ReportT]) -> ReportT:
-    """Return a report of another state, with the fields that all states have."""
+    """Return a report of the class `report_type`, with only the `BaseReport` fields of `report` copied into it."""
     return report_type(**{name: getattr(report, name) for name in BaseReport.__struct_fields__})
 
 
 def is_plain_success(report: JobReport) -> bool:
-    """Check whether the job has succeeded, and a bulk outcome can hold all that its report says.
+    """Check whether the job has succeeded, and the compact `Outcomes` fact of many tasks can hold its whole report.
 
-    A bulk outcome is not enough if the job found records in its sink. An earlier attempt committed them and could not
-    report it, and the counts of a bulk outcome cover only one attempt.
+    It cannot hold rejected rows, changed values, schema changes or warnings. Nor is it enough if the job found records
+    in its sink: an earlier attempt committed them and could not report it, and that fact counts only one attempt.
     """
     counts = report.counts
     has_rejects = report.letters or counts.dead or counts.drops
@@ -743,7 +753,7 @@ def is_plain_success(report: JobReport) -> bool:
 
 
 class BundleReport(msgspec.Struct, frozen=True):
-    """A runner's report on a bundle. `done` lists the jobs that have ended with a plain success, grouped by counts."""
+    """A runner's report on a bundle. `done` lists the jobs that have passed `is_plain_success`, grouped by counts."""
 
     bundle: JobBundle
     done: list[tuple[JobCounts, list[JobKey]]]

@@ -11,8 +11,9 @@ LeaseToken = tuple[int, str, int]
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1000)]
 ZonePath = Annotated[str, msgspec.Meta(pattern=r"^([a-z0-9]{1,9}/)?[^/]{0,64}\Z")]
 ElectorateList = list[tuple[str, Weight, ZonePath]]
-"""The members of an electorate: (node, weight, zone), sorted. The zone has `region/` before it if the region
-is not the default one.
+"""An electorate, which is a set of nodes that vote on majority leases, as a sorted list of (node, weight, zone).
+
+The zone has `region/` before it if the region is not the default one.
 """
 
 
@@ -55,7 +56,7 @@ class ElectorateState(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """What a voter stores about the nodes that vote.
 
     Attributes:
-        maps: The electorates in force, oldest first.
+        maps: The electorates (sets of voting nodes) in force, oldest first.
         settled: Whether this node has heard from all members once, and so may vote.
         forgotten: The nodes that are gone for good.
 
@@ -110,7 +111,10 @@ class VoteReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 def compute_lease_margin(ttl: float) -> float:
-    """Return the seconds by which a holder stops before its lease ends, and a voter waits longer."""
+    """Return the safety margin of a majority lease, in seconds.
+
+    The holder stops this long before the lease ends, and a voter waits this long after its end.
+    """
     return ttl * 2 / 15
 
 

@@ -159,7 +159,7 @@ class Rates(ReplicaMessage, frozen=True, array_like=True):
 class Reports(ReplicaMessage, frozen=True, array_like=True):
     """Executor -> steward: the progress and results of jobs. Answer: Acknowledged, for final reports.
 
-    `credit` says how many more short jobs and long jobs the executor would take now.
+    `credit` says how many more short jobs and long jobs the executor would take now; see `Credit`.
     """
 
     reports: list[WireReport]
@@ -203,7 +203,7 @@ class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
 
 
 class NameClaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The task that has a name in one region.
+    """Says which task has a name in one region. Regions compare these claims to find names that are used twice.
 
     Attributes:
         version: A number that grows with every command for the tasks of that name.
@@ -237,7 +237,7 @@ class NameReply(ReplicaMessage, frozen=True, array_like=True):
 
 
 class Handover(ReplicaMessage, frozen=True, array_like=True):
-    """Steward -> preferred replica that has all the data: take over these slots."""
+    """Steward -> replica that should succeed it: become the steward of these slots."""
 
     slots: list[int]
 
@@ -245,7 +245,8 @@ class Handover(ReplicaMessage, frozen=True, array_like=True):
 class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk"):
     """Proposer -> voter: take, release or read these leases. Answer: VoteReplies, once the promises are on disk.
 
-    `version` holds the hashes of the electorates in force at the proposer.
+    The proposer is the node that asks. `version` holds the hashes of the electorates (sets of voting nodes) in force
+    there.
     """
 
     version: bytes
@@ -255,7 +256,7 @@ class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk")
 class VoteReplies(ReplicaMessage, frozen=True, array_like=True, tag="LeaseTold"):
     """Voter -> proposer: the answer to VoteRequests.
 
-    `maps` lists the electorates in force at the voter, if they differ from the proposer's.
+    `maps` lists the electorates (sets of voting nodes) in force at the voter, if they differ from the proposer's.
     """
 
     items: list[VoteReply]
@@ -263,11 +264,11 @@ class VoteReplies(ReplicaMessage, frozen=True, array_like=True, tag="LeaseTold")
 
 
 class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMaps"):
-    """Any node -> any node, twice a second while an electorate changes: the electorates in force at the sender. If
-    `asks` is set, the receiver answers with the same message once its own electorates are on disk. If both have the
-    same newest electorate, the answer includes all that the receiver has promised.
+    """Any node -> any node: the electorates (sets of nodes that vote on majority leases) in force at the sender.
 
-    It is sent only to a peer for which an `ElectorateDigest` was not enough.
+    It is sent twice a second while an electorate changes, but only to a peer for which an `ElectorateDigest` was not
+    enough. If `asks` is set, the receiver answers with the same message once its own electorates are on disk. If both
+    have the same newest electorate, the answer includes all that the receiver has promised.
     """
 
     number: int
@@ -282,7 +283,7 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
 class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps"):
     """An `ElectorateSync` with hashes in place of its lists.
 
-    An answer with a hash that the receiver does not know counts as lost.
+    An answer with a hash that the receiver does not know is treated as if it had not arrived.
 
     Attributes:
         versions: The hash of each electorate in `ElectorateSync.maps`.
@@ -299,7 +300,7 @@ class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps")
 
 
 class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):
-    """Executor -> steward: how long may these jobs run? Answer: PermitReply.
+    """Executor -> steward: how long may these jobs run under the majority leases of their slots? Answer: PermitReply.
 
     Attributes:
         stamp: When the request was sent, on the executor's clock.

@@ -31,7 +31,7 @@ MAX_NAMES = 50
 
 
 def select_source_fields(fields: Fields) -> Fields:
-    """Return only the fields that the transforms have found, without the parts of notes."""
+    """Return the entries of `JobCounts.fields` that list a stream's fields, without those that carry a run's notes."""
     return {stream: names for stream, names in fields.items() if not stream.endswith(_SUFFIXES)}
 
 

@@ -36,7 +36,7 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
     writes_newest_forms: bool
     """Whether sinks may store the newest forms that the mesh's protocol allows.
 
-    A command does not, so that the user can go back to any earlier version.
+    This is false for a command, so that the user can go back to any earlier version.
     """
     default_attempts: int
     """The number of attempts for a task that does not set it.

@@ -37,7 +37,10 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
 
 
 def _narrow_positions(positions: dict[str, Any], stream: StreamPlan) -> dict[str, Any] | None:
-    """Return the final positions of the stream's last result; None if it has none, or the user has given it up."""
+    """Return the final position of each shard in the stream's last published run, by its key within the stream.
+
+    Returns None if the stream has no such run, or is being refreshed.
+    """
     publish_key = make_publish_key(stream.name)
     if stream.refreshes or publish_key not in positions:
         return None

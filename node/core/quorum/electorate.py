@@ -28,9 +28,9 @@ T = TypeVar("T")
 
 
 class Electorate:
-    """An immutable set of members, which determines the voters of every slot.
+    """An immutable set of members, from which the voters on each slot's majority leases are chosen.
 
-    `version` is a hash of everything on which the voters depend.
+    `version` is a hash of everything on which that choice depends.
     """
 
     def __init__(self, candidates: Iterable[Candidate], *, replicas: int, slots: int) -> None:
@@ -71,9 +71,10 @@ class Electorate:
 
 
 class PeerView(NamedTuple):
-    """The electorates and statuses that another node has reported.
+    """What another node has reported: its electorates, the nodes that it has forgotten, and which nodes resign.
 
-    `statuses` may lack entries that this node has already merged.
+    A forgotten node was removed from the mesh, and a resigning one gives up its vote because it stops. `statuses` may
+    lack entries that this node has already merged.
     """
 
     electorates: list[Electorate]
@@ -92,11 +93,13 @@ class _RecentHashes(dict[bytes, T]):
 
 
 class Electorates:
-    """The electorates in force at this node.
+    """The sets of voting members (electorates) in which this node requires a majority for a lease.
+
+    There are several while the members change, until all members have confirmed the newest one.
 
     Attributes:
         active: The electorates, oldest first.
-        settled: Whether this node may vote.
+        settled: Whether this node may vote. A new node may not until it has heard from all other members.
 
     """
 
@@ -109,9 +112,9 @@ class Electorates:
         self.forgotten: set[NodeId] = set()
         self.resignations = Resignations()
         self.accepts_resignations = True
-        """Whether resignations take effect. False while a member runs a version that would not follow them."""
+        """Whether stopping nodes may give up their vote. False while a live member's version is too old for that."""
         self.borrowed: list[Electorate] = []
-        """The electorates that a settled member sent last. This node asks with them until it is settled itself."""
+        """The electorates that a voting member sent last. This node requests leases with them until it may vote."""
         self.suspected: frozenset[NodeId] = frozenset()
         """Live members that gossip suspects to be dead."""
         self.absent: frozenset[NodeId] = frozenset()
@@ -142,7 +145,7 @@ class Electorates:
 
     @property
     def for_requests(self) -> list[Electorate]:
-        """The electorates with which a request of this node begins. Empty if it cannot ask yet."""
+        """The electorates whose voters this node first asks for a lease. Empty if it cannot request leases yet."""
         return self.active if self.settled else self.borrowed
 
     @property
@@ -151,7 +154,7 @@ class Electorates:
         return frozenset(node for electorate in self.active for node in electorate.members)
 
     def list_candidates(self) -> list[Candidate]:
-        """List the members of the electorates in force, and of any borrowed ones in use. Nodes may repeat."""
+        """List the members of `active`, and of `borrowed` while this node may not vote. Nodes may repeat."""
         electorates = self.active if self.settled else [*self.borrowed, *self.active]
         return [candidate for electorate in electorates for candidate in electorate.candidates]
 
@@ -161,7 +164,7 @@ class Electorates:
 
     @property
     def removed(self) -> set[NodeId]:
-        """The nodes that have lost their vote until they start again."""
+        """The nodes that have no vote until they start again, because they were removed from the mesh or resigned."""
         return self.forgotten | self.resignations.resigned
 
     def count_voters(self, region: str) -> int:
@@ -169,17 +172,20 @@ class Electorates:
         return len(self.active[-1].get_voters(make_slot(region, 0))) if self.active else 0
 
     def is_region_empty(self, slot: int) -> bool:
-        """Check whether all nodes of the slot's home region are drained or forgotten, by every electorate in force."""
+        """Check whether this node has electorates, and none of them has a member in the slot's home region."""
         return bool(self.active) and all(electorate.is_region_empty(slot) for electorate in self.active)
 
     @property
     def needs_confirmation(self) -> bool:
-        """Whether this node still has to hear from other members."""
+        """Whether this node waits for the other members to confirm its newest electorate.
+
+        It needs that in order to drop the older electorates, or to begin voting.
+        """
         return bool(self.active) and (len(self.active) > 1 or not self.settled)
 
     @property
     def is_confirmed(self) -> bool:
-        """Whether this node has needed confirmations, and has all of them now."""
+        """Whether this node has waited for members to confirm its newest electorate, and now has all it needs."""
         # This is asked after each answer, so rule out most cases without going through the members.
         most_accounted_for = 1 + len(self._acks) + len(self.forgotten) + len(self.resignations.resigned)
         if not self.needs_confirmation or most_accounted_for < len(self.newest_members):
@@ -188,7 +194,7 @@ class Electorates:
 
     @property
     def has_queried(self) -> bool:
-        """Whether a query has been sent whose replies would count."""
+        """Whether a query has been sent since confirmations were last discarded. Replies to older ones do not count."""
         return self.query_number >= self._min_query_number
 
     def build_electorate(self, plain: ElectorateList) -> Electorate:
@@ -222,7 +228,10 @@ class Electorates:
     # ---- hashes in place of lists
 
     def hash_own_statuses(self) -> bytes:
-        """Return the status hash of this node, and remember it, so that it is still recognised after a change."""
+        """Return the hash that stands for this node's lists of forgotten and resigning nodes in a message.
+
+        The hash is also remembered, so that it is still recognised after the lists have changed.
+        """
         forgotten, statuses, status_hash = self._last_hashed
         if forgotten != self.forgotten or statuses is not self.resignations.statuses:
             status_hash = hash_statuses(self.forgotten, self.resignations.statuses)
@@ -232,7 +241,10 @@ class Electorates:
         return status_hash
 
     def read_lists(self, maps: list[ElectorateList], forgotten: list[str], statuses: VoterStatuses) -> PeerView:
-        """Return the view that a peer has sent in full, and remember its hashes. The caller must merge it."""
+        """Build a `PeerView` from the full lists that a peer has sent. The caller must merge it.
+
+        Their hashes are remembered, so that `find_view` can resolve later messages that carry only hashes.
+        """
         self._known_statuses.remember(hash_statuses(forgotten, statuses), (forgotten, {}))
         return PeerView(list(map(self.build_electorate, maps)), forgotten, statuses)
 
@@ -245,8 +257,9 @@ class Electorates:
         return PeerView([known[version] for version in versions], *self._known_statuses[status_hash])
 
     def _foresee_resignations(self) -> None:
-        """Learn the status hash of a member that has completed the change to the newest electorate. Otherwise all
-        nodes would ask the first such member for its lists.
+        """Remember in advance the status hash that members will send once they have marked leaving nodes as resigned.
+
+        Otherwise all nodes would find that hash unknown, and ask the first member that sends it for its full lists.
         """
         statuses = self.resignations.statuses
         leaving = self.resignations.resigning - self.newest_members
@@ -313,8 +326,9 @@ class Electorates:
         return frozenset(needed - (self._alive - self.suspected) - {self.me})
 
     def _list_kept_voters(self, resigning: list[Candidate]) -> list[Candidate]:
-        """Return the resigning nodes that belong in the next electorate. A new node begins with all of them, because
-        they may be the only nodes that have voted so far.
+        """Return the stopping nodes that must keep their vote in the next electorate, although they have offered it.
+
+        A node that has no electorate yet keeps all of them, because they may be the only nodes that have voted so far.
         """
         if not (resigning and self.active and self.accepts_resignations):
             return resigning
@@ -372,7 +386,11 @@ class Electorates:
         return sorted(self.members - self.removed - {self.me} - self._acks.keys())
 
     def find_awaited_members(self) -> set[NodeId]:
-        """Return the unconfirmed members, except for resigning nodes that are gone and whose promises others know."""
+        """Return the members whose confirmation of the newest electorate this node still needs.
+
+        A resigning node that has already exited is left out if the remaining voters must know all its promises. That is
+        so unless the nodes whose promises are unavailable are a majority of some slot's voters.
+        """
         unconfirmed = set(self.list_unconfirmed_members())
         gone = (unconfirmed & self.resignations.resigning) - self._alive - self.newest_members
         if not gone:
@@ -387,8 +405,8 @@ class Electorates:
     def try_drop_old_electorates(self, now: float, wait: float) -> bool:
         """Drop the old electorates if all members have confirmed the newest one. Returns whether it did.
 
-        A node that has never voted also needs a member that has. If there is none, it waits until the members have
-        been the same for three times `wait` seconds.
+        This node may then vote (`settled`). If it could not vote before, one of the confirmations must come from a
+        member that can. Failing that, it waits until the members have been the same for three times `wait` seconds.
         """
         if not self.is_confirmed:
             return False
@@ -403,8 +421,9 @@ class Electorates:
 
     @property
     def majority_forgotten(self) -> bool:
-        """Whether a slot has lost a majority of its voters before they answered. Then the others may not know of a
-        lease.
+        """Whether most voters of some slot were forgotten (removed from the mesh) before they answered this node.
+
+        The remaining voters may then be unaware of a lease that those voters have granted.
         """
         return self._has_majority_among(self.forgotten - self._acks.keys() - {self.me})
 
@@ -413,7 +432,7 @@ class Electorates:
 
 
 def hash_statuses(forgotten: Iterable[str], statuses: VoterStatuses) -> bytes:
-    """Return the *status hash*, which stands for the forgotten nodes and the statuses in a message."""
+    """Return the *status hash*, which a message carries in place of the forgotten nodes and each `VoterStatus`."""
     return hashlib.blake2b(msgspec.msgpack.encode((sorted(forgotten), statuses)), digest_size=8).digest()
 
 

@@ -35,8 +35,9 @@ class _SlotLeaseState:
 
 
 class SlotLeases:
-    """Takes and renews the leases of the slots in `wanted`. `propose(kind, slot, token, done)` sends one request to
-    the voters.
+    """Takes and renews the majority leases of the slots in `wanted`, and grants executors time to run their jobs.
+
+    `propose(kind, slot, token, done)` sends one request to the voters.
     """
 
     def __init__(self, me: NodeId, boot: Boot, ttl: float, rng: random.Random, propose: Propose) -> None:
@@ -50,7 +51,7 @@ class SlotLeases:
         self._granted: dict[int, dict[NodeId, float]] = {}
         """Slot -> executor -> until when it was allowed to run the slot's jobs."""
         self._blocked_until: dict[int, float] = {}
-        """Slot -> until when a lost executor may still run its jobs."""
+        """Slot -> until when an executor that is out of this node's control may still run the slot's jobs."""
         self._now = 0.0
 
     def get_time_left(self, slot: int, now: float) -> float:
@@ -63,8 +64,9 @@ class SlotLeases:
         return self._slots[slot].last if slot in self._slots else None
 
     def grant_run_time(self, executor: NodeId, slots: list[int], now: float) -> dict[int, float]:
-        """Allow an executor to run jobs of these slots: slot -> seconds. Slots whose lease this node does not hold
-        are missing.
+        """Allow an executor to run jobs of these slots for the rest of their leases, and record that.
+
+        Returns the seconds by slot. A slot is left out if this node does not hold its lease, or no longer wants it.
         """
         time_left = {slot: self.get_time_left(slot, now) for slot in slots if slot in self.wanted}
         granted = {slot: seconds for slot, seconds in time_left.items() if seconds > 0}
@@ -74,8 +76,10 @@ class SlotLeases:
         return granted
 
     def have_grants_expired(self, slot: int, live: frozenset[NodeId], now: float) -> bool:
-        """Check whether all lost executors must have stopped the slot's jobs by now. If this node gave up the slot and
-        got it back, all executors from before count as lost.
+        """Check whether all executors with which contact was lost must have stopped the slot's jobs by now.
+
+        Only then may these jobs be leased again. If this node gave up the slot and got it back, the time that it had
+        granted to any executor must have passed too.
         """
         if now < self._blocked_until.get(slot, now):
             return False

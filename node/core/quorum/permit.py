@@ -74,7 +74,10 @@ class RunPermits:
         self._permits.pop(key, None)
 
     def handle_reply(self, steward: NodeId, reply: messages.PermitReply, now: float) -> None:
-        """Apply the steward's reply to the request that this node sent at `reply.stamp`."""
+        """Extend the time of this node's jobs by what the steward has granted, counted from when it was asked.
+
+        A waiting job that now has enough time is added to `ready`.
+        """
         if reply.stamp > now:
             return
         not_leased = set(reply.not_leased)

@@ -37,7 +37,7 @@ LISTED_MEMBERS_PER_ROUND = 64
 UPDATE_INTERVAL_PER_MEMBER = 0.0005
 """Seconds between two checks for a new electorate. A check goes through all members, so a large mesh makes fewer."""
 POLL_NUMBER = -1
-"""The number that marks a query as a mere poll. Its answer has no promises, and so is not a confirmation."""
+"""The number of a query that only asks which electorates a member uses. Its answer is not a confirmation."""
 FORGET_INTERVAL = 600.0
 FORGET_AFTER = 3600.0
 """Seconds between two searches for unused locks, and for which a lock must be unused to be forgotten."""
@@ -74,7 +74,7 @@ SyncMessage = messages.ElectorateSync | messages.ElectorateDigest
 
 
 class QueryPacer:
-    """Decides which members a round of queries asks, and which of them get full lists instead of hashes.
+    """Decides which members are asked to confirm an electorate in each round, and which get full lists, not hashes.
 
     It only delays messages, so it has no part in the safety of leases. Gossip usually brings all nodes to the same
     lists within moments. So the larger the mesh, the longer a node waits before it sends its own.
@@ -138,11 +138,11 @@ class QueryPacer:
 
 
 class QuorumLeases:
-    """One node's part in all majority leases.
+    """One node's part in all leases that need a majority of a slot's replicas: it votes, requests and holds them.
 
     Args:
         founded: Whether this node founds a new mesh, so that it votes without hearing from other members first.
-        list_enrolled: Lists the nodes on the roster that are not revoked.
+        list_enrolled: Lists the nodes that have been admitted to the mesh (the roster), except revoked ones.
 
     """
 
@@ -224,7 +224,11 @@ class QuorumLeases:
         self.voter.start(now)
 
     def update_members(self, members: Mapping[NodeId, Member], now: float) -> None:
-        """Apply the member list from gossip. Members that are dead or have left count until they are forgotten."""
+        """Apply the member list from gossip, and add a new electorate if one is due.
+
+        A member that is dead or has left keeps its vote until an operator removes it, unless it was drained or has
+        resigned.
+        """
         self.now = now
         self.live = frozenset(n for n, m in members.items() if m.state in LIVE)
         self.electorates.suspected = frozenset(n for n, m in members.items() if m.state is MemberState.SUSPECT)
@@ -274,9 +278,9 @@ class QuorumLeases:
         return not self.electorates.for_requests and known <= {self.me}
 
     def list_unmet_nodes(self) -> list[NodeId]:
-        """List the nodes that may be voters, although this node knows them only from its roster.
+        """List the nodes that may be voters, but that this node knows only from the roster of admitted nodes.
 
-        The roster also has nodes that left long ago, so it counts only until this node has heard from a voter.
+        The list is empty once this node has heard from a voter, because the roster also has nodes that left long ago.
         """
         electorates = self.electorates
         if electorates.for_requests:
@@ -285,7 +289,7 @@ class QuorumLeases:
         return sorted(node for node in self._list_enrolled() if node not in known)
 
     def list_waiting_members(self) -> list[NodeId]:
-        """List the live members that should vote but do not yet, as far as this node knows."""
+        """List the live nodes that should vote on majority leases but cannot yet, as far as this node knows."""
         electorates = self.electorates
         waiting = set() if electorates.settled else {self.me}
         if electorates.for_requests:
@@ -295,8 +299,9 @@ class QuorumLeases:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether this stopping node should wait for a change of electorate. It does not if an absent member blocks
-        the change.
+        """Whether this stopping node should delay its exit until the members agree on which nodes vote from now on.
+
+        It is False if a member that must confirm that is not live, because waiting would then be useless.
         """
         electorates = self.electorates
         if not (electorates.settled and electorates.accepts_resignations):
@@ -414,10 +419,10 @@ class QuorumLeases:
             self._queue_request(node, request.version, vote_request)
 
     def _queue_request(self, voter: NodeId, version: bytes, request: VoteRequest) -> None:
-        """Queue a request for the next flush.
+        """Queue a request for a vote, which the next `flush` sends.
 
-        A voter does not name its electorates if they have this `version`. So it must be the version of the round,
-        which can differ from that of this node.
+        `version` must be the `VotingRound.version` of the request, which can differ from this node's own. A voter names
+        its electorates only if their hashes differ from it, and the round must learn of all that it does not count yet.
         """
         self._vote_requests.setdefault((voter, version), []).append(request)
 
@@ -465,10 +470,10 @@ class QuorumLeases:
             self._queue_request(node, request.version, VoteRequest(request.number, "undo", request.name, request.token))
 
     def _handle_late_vote(self, sender: NodeId, reply: VoteReply) -> None:
-        """Handle a reply that arrives after its round. If it grants a take that failed, ask the voter to undo it.
+        """Handle a vote that arrives after its round. If it grants a lease that this node failed to take, undo that.
 
-        A voter sends a refusal at once, but a grant only when it is on disk. Without the undo, voters whose grants end
-        at different times would each stay bound to a different attempt.
+        Late grants are common, because a voter sends a refusal at once, but a grant only when it is on disk. Without
+        the undo, voters whose grants end at different times would each stay bound to a different attempt.
         """
         if reply.ok and reply.round in self._failed_takes:
             name, token, _, undone = self._failed_takes[reply.round]
@@ -523,7 +528,11 @@ class QuorumLeases:
                 self._send_query(node, POLL_NUMBER)
 
     def _send_query(self, node: NodeId, number: int, *, lists: bool = False) -> None:
-        """Ask a node for its electorates. With `lists`, both nodes send full lists instead of hashes."""
+        """Ask a node for its electorates.
+
+        With `lists`, the query has full lists instead of hashes. The answer then has full lists too, unless the query
+        shows that this node already knows them.
+        """
         query: SyncMessage
         if lists:
             query = self._build_lists(number, asks=True)
@@ -600,7 +609,11 @@ class QuorumLeases:
         self._replies.append(Send(sender, answer))
 
     def _handle_answer(self, sender: NodeId, message: SyncMessage, electorates: list[Electorate]) -> None:
-        """Record the confirmation in an answer. `electorates` are the electorates in force at the sender."""
+        """Adopt the promises in a member's answer, and record it as a confirmation of the newest electorate.
+
+        An answer with a grant that contradicts one of this node's is ignored the first time. `electorates` are the
+        electorates in force at the sender.
+        """
         if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
             self._asked_again.add(sender)  # probably a failed take, soon undone; a merge would block the holder
             return

@@ -19,7 +19,8 @@ class LeaseResult(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         won: Whether a majority has granted the request.
         until: When the granted lease ends, on this node's clock.
-        grant: The token that holds the lease. Except in a read, it is never the request's own token.
+        grant: The newest token to which a voter has granted the lease, or None. Except in a read, the request's own
+            token is left out.
         left: The most seconds for which `grant` still holds the lease.
         note: A human-readable description of that holder.
         silent: The voters that did not answer.
@@ -74,7 +75,7 @@ class VotingRound:
         return b"".join(self.electorates)
 
     def take_requests(self) -> list[tuple[NodeId, VoteRequest]]:
-        """Return the requests for voters that have not been asked yet."""
+        """Return each voter that has not been asked yet with the request for it, and mark it as asked."""
         voters = {node for voters in self._list_voter_sets() for node in voters}
         if self.kind == "release":  # a change of electorate copies a grant to all members
             voters.update(*(electorate.members for electorate in self.electorates.values()))
@@ -95,7 +96,10 @@ class VotingRound:
 
     @property
     def rejecting_epoch(self) -> int | None:
-        """The largest epoch that voters have promised, if it made them refuse this take. A larger epoch may succeed."""
+        """The largest epoch that refusing voters have promised, if this attempt to take a lease is not above it.
+
+        Another attempt with a larger epoch may then succeed. None in all other cases.
+        """
         seen = max((reply.promised for reply in self.replies.values() if not reply.ok), default=0)
         return seen if self.kind == "take" and seen >= self.token[0] else None
 

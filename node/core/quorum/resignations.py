@@ -8,12 +8,14 @@ from node.core.protocol.leases import VoterStatus, VoterStatuses
 from sharding.placement import Candidate
 
 MIN_VOTERS = 3
-"""The number of voters that resignations leave in a region. It is the smallest number of which one may fail."""
+"""Resignations leave at least this many voters in a region. With fewer, no majority would remain if one failed."""
 
 
 class Resignations:
-    """The status of each node in its latest known boot. The larger entry wins a merge, so an old resignation never
-    takes the vote from a node that has started again.
+    """Tracks which nodes keep their vote, offer to give it up because they stop (resigning), or have given it up.
+
+    Each status belongs to the node's latest known boot. A later boot wins a merge, so an old resignation never takes
+    the vote from a node that has started again.
     """
 
     def __init__(self) -> None:
@@ -40,9 +42,10 @@ class Resignations:
 def choose_kept_voters(
     staying: Iterable[Candidate], resigning: Iterable[Candidate], alive: Collection[NodeId]
 ) -> list[Candidate]:
-    """Choose the resigning nodes that fill each region up to `MIN_VOTERS`. Live ones come first: they can confirm.
+    """Choose the stopping nodes that must keep their vote, so that each region has `MIN_VOTERS` voters.
 
-    If the staying nodes would be no majority even then, the region is being shut down, and all keep their votes.
+    Live nodes are preferred, because they can confirm the change. If the staying nodes would be no majority even of
+    `MIN_VOTERS`, the region is being shut down, and all its nodes keep their votes.
     """
     staying_counts = Counter(candidate.region for candidate in staying)
     voter_counts = staying_counts.copy()

@@ -17,7 +17,7 @@ from node.core.protocol.leases import (
 
 
 class Voter:
-    """Answers requests for votes, and remembers its promises.
+    """Grants or refuses majority leases as one voter, and remembers a `Promise` for each: its epoch and its holder.
 
     `changed` holds the promises that must be on disk before any answer leaves.
     """
@@ -49,17 +49,19 @@ class Voter:
         return self._build_reply(request, now, ok=True)
 
     def get_promised_epoch(self, name: str) -> int:
-        """Return the largest epoch that this voter has promised for the name, or may have promised if the lock was
-        forgotten.
+        """Return the epoch that a new token for this lease must exceed: the largest that this voter has promised.
+
+        For a lock it is at least the largest epoch of all locks that `forget_idle_locks` has dropped, as it may be one
+        of them.
         """
         bound = [self.promises.get(name), self.promises.get(EPOCH_FLOOR_NAME) if name.startswith(LOCK_PREFIX) else None]
         return max((promise.promised[0] for promise in bound if promise is not None), default=0)
 
     def forget_idle_locks(self, now: float, after: float) -> None:
-        """Forget the locks that have certainly been free for `after` seconds.
+        """Drop the promises of locks that have certainly been free for `after` seconds, to save memory.
 
-        This is safe: every majority includes a voter that granted the lock's last token. That voter still knows the
-        token, or has a floor that is not below it.
+        Their largest epoch is stored as a lower bound for all locks. Epochs therefore still only grow: every majority
+        includes a voter that granted a lock's last token, and that voter knows either the token or such a bound.
         """
         idle = [
             promise
@@ -113,8 +115,10 @@ class Voter:
         return VoteReply(request.round, ok, self.get_promised_epoch(request.name), grant, max(0.0, left), promise.note)
 
     def export_promises(self, now: float) -> list[Promise]:
-        """Return the promises for another voter, each grant with the time that it has left. With its whole ttl, every
-        change of electorate would revive the grants of former holders, and these would block the present holder.
+        """Return the promises to send to another voter. The `ttl` of each grant is reduced to the time it has left.
+
+        With the whole ttl, every change of electorate would revive the grants of former holders, and these would block
+        the present holder.
         """
         exported = []
         for name, promise in self.promises.items():
@@ -124,7 +128,10 @@ class Voter:
         return exported
 
     def drop_grants(self) -> None:
-        """Drop all grants, now that other voters have taken them over. The next start would revive them."""
+        """Drop all grants, but keep the promised epochs. A stopping node calls it once other voters have the grants.
+
+        Otherwise its next start would count them as in force again.
+        """
         self.promises = {name: Promise(name, promise.promised) for name, promise in self.promises.items()}
         self.changed.update(self.promises)
 

@@ -7,9 +7,9 @@ it never overrides a placement, and never blocks a task. It uses three records, 
 2. `LiveRun.host_failures`: where the task has failed. They are part of the run's fact, and the next run inherits them.
 3. The announcements of `endpoints`: where other tasks have failed at the same server.
 
-A host is avoided until both a backoff and `AVOIDED_RUNS` runs have passed. With only a time, as in Spark, a nightly
-task would wait for the same timeout every night. Then the host gets one job as a *probe*. If that fails, it uses up no
-attempt, so a probe never fails a run.
+A host is avoided until both a backoff and `AVOIDED_RUNS` runs have passed. With only a time, as in Spark, a task that
+runs rarely would wait for the same timeout in every run. Afterwards, the host gets one job as a *probe*. If that fails,
+it uses up no attempt, so a probe never fails a run.
 """
 
 from collections.abc import Sequence
@@ -58,7 +58,10 @@ class HostAvoidance:
     # ---- learning
 
     def handle_announcement(self, node: NodeId, failures: Sequence[EndpointFailure]) -> None:
-        """Replace what is known of the failing endpoints of a peer."""
+        """Replace what is known of the endpoints (servers or connections) at which the jobs of a peer fail.
+
+        If the peer no longer lists an endpoint, this node also forgets its own failure there.
+        """
         if node == self._scheduler.me:
             return
         before = self._announced.pop(node, {})
@@ -134,7 +137,10 @@ class HostAvoidance:
         run.host_failures = tuple(kept)
 
     def _is_tested(self, failure: HostFailure, kind: str, started_ms: float) -> bool:
-        """Check whether a job of this kind, begun at this time, has repeated the work that had failed."""
+        """Check whether a job of this kind, begun at this time, shows whether the host's failure persists.
+
+        It does if it began after the failure, unless it only publishes and the failed job was of another kind.
+        """
         # A job that publishes needs neither the source nor the transforms.
         if kind == JobKind.PUBLISH and failure.kind != JobKind.PUBLISH:
             return False
@@ -167,9 +173,9 @@ class HostAvoidance:
         return [node for node in nodes if node not in warned] or nodes
 
     def select_bulk_nodes(self, tenant: str, spec: TaskSpec, nodes: list[NodeId]) -> list[NodeId]:
-        """Narrow these nodes to the ones that have announced no failure at an endpoint of a bulk group.
+        """Narrow these nodes to the ones that have not recently failed at a server or connection of a `BulkGroup`.
 
-        `spec` is the spec of the group's first task. If all nodes have announced one, all are returned.
+        `spec` is the spec of the group's first task. If all nodes have failed there, all are returned.
         """
         failures = self._list_endpoint_failures(tenant, spec)
         warned = {node for node, at, backoff in failures if self._scheduler.now < at + backoff}
@@ -178,7 +184,8 @@ class HostAvoidance:
     def find_node_to_probe(self, task: LiveTask, shard: LiveShard, eligible: list[NodeId]) -> NodeId | None:
         """Return a node that the task has avoided for long enough, if this job would show whether it is repaired.
 
-        Such a node is forgotten if it is not eligible, because no probe would ever clear it.
+        If such a node is not eligible, its failure is removed from `run.host_failures`, because no job would ever clear
+        it.
         """
         run = task.run
         assert run is not None
@@ -206,13 +213,13 @@ class HostAvoidance:
         return shard.attempt == 1 and node in suspects and not suspects.issuperset(eligible)
 
     def _list_warned_nodes(self, task: LiveTask, side: str = "") -> set[NodeId]:
-        """Return the nodes that the task avoids because they have announced a failure at one of its endpoints."""
+        """Return the nodes that the task avoids because jobs have failed there at one of its servers or connections."""
         assert task.run is not None
         failures = self._list_endpoint_failures(task.tenant, task.run.effective.spec, side)
         return {node for node, at, backoff in failures if self._is_avoided(task, self._to_wall_ms(at), backoff)}
 
     def _list_endpoint_failures(self, tenant: str, spec: TaskSpec, side: str = "") -> list[tuple[NodeId, float, float]]:
-        """List the node, the time and the backoff of each failure at an endpoint of this task."""
+        """List the node, the time and the backoff of each known failure at a server or connection that `spec` uses."""
         if not self.has_failing_endpoints:
             return []
         own = self._own_endpoints
@@ -247,6 +254,9 @@ class HostAvoidance:
 
 
 def _map_failures(run: LiveRun) -> dict[NodeId, HostFailure]:
-    """Return the failures that concern the run now. Its steps may work where its load fails, and the reverse."""
+    """Return, by node, the host failures that concern the run's current work: its `[[steps]]`, or else its rows.
+
+    The two are kept apart, because a host may fail at one and work for the other.
+    """
     runs_steps = run.loaded is not None
     return {NodeId(failure.node): failure for failure in run.host_failures if (failure.kind == "steps") == runs_steps}

@@ -22,7 +22,7 @@ from sharding.placement import choose_node
 MIN_BUNDLE_SIZE = 3
 """The smallest bundle. Fewer jobs are cheaper to lease one by one."""
 CREDIT_TIMEOUT = 0.5
-"""Seconds for which jobs are kept for a less busy node, until it answers its last lease with new credit."""
+"""Seconds for which jobs are kept for a less busy node that has got a lease, and has not reported new `Credit` yet."""
 
 
 class LoadBalancer:
@@ -47,15 +47,16 @@ class LoadBalancer:
 
         self._own_credit = Credit(0, 0)
         self._flow_credit = 0
-        """The number of jobs that a starved flow lacks, while it is being served. It replaces each node's credit."""
+        """The number of short jobs that each node counts as taking within `override_credit`; otherwise 0."""
         self._loads: Counter[NodeId] | None = None
 
     # ---- credit
 
     def update_credit(self, node: NodeId, credit: Credit) -> bool:
-        """Store the credit that a node has reported.
+        """Store the `Credit` that a node has reported: how many more jobs it would take.
 
-        Returns whether the report answers a small lease, and the node has room for another.
+        Returns whether the steward was waiting for this report after a lease, and the node has room for more short
+        jobs.
         """
         self.credit[node] = credit
         self._announced[node] = credit.short
@@ -72,13 +73,13 @@ class LoadBalancer:
         self.awaits_credit = False
 
     def refresh_credit(self) -> Credit:
-        """Read the credit of this node again. Returns the most that any node has of each kind."""
+        """Read this node's `Credit` again. Returns the most short and the most long jobs that any node would take."""
         self._own_credit = self._executor.compute_credit()
         node_credits = [self._get_credit(node) for node in (self._scheduler.me, *self.credit)]
         return Credit(max(credit.short for credit in node_credits), max(credit.long for credit in node_credits))
 
     def allow_one_local_job(self) -> None:
-        """Let the next pick choose this node even if it is full."""
+        """Give this node credit for one short and one long job, so that it can be picked even if it is full."""
         self._own_credit = Credit(1, 1)
         self._loads = None
 
@@ -140,7 +141,10 @@ class LoadBalancer:
         return min(self._get_credit(node).short, max_places) * self._count_jobs_per_place(group)
 
     def _count_surplus_places(self) -> int:
-        """Count how many more free places this node has than any other. Each steward is told only its share."""
+        """Estimate how many more short jobs this node has room for than any other node.
+
+        A node tells each steward only its share of its room, so that figure is multiplied by the number of stewards.
+        """
         stewards = len(self._scheduler.ownership.get_live_nodes())
         return self._own_credit.short - max(self._announced.values(), default=0) * stewards
 
@@ -181,7 +185,7 @@ class LoadBalancer:
     def _pick_long_job_node(
         self, task: LiveTask, shard: LiveShard, eligible: list[NodeId], speeds: NodeSpeeds | None
     ) -> NodeId | None:
-        """Pick a node with credit for long jobs. A shard stays on its last node, or else goes by affinity and load."""
+        """Pick a node with `Credit` for long jobs, or None. A shard stays on its node, or goes by affinity and load."""
         nodes = [node for node in eligible if self._get_credit(node).long > 0]
         if not nodes:
             return None
@@ -199,9 +203,10 @@ class LoadBalancer:
         return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", {node: loads[node] for node in nodes})
 
     def _pick_step_node(self, nodes: list[NodeId]) -> NodeId:
-        """Pick the node for a job that plans or runs steps: this node for the first few, then the one with most credit.
+        """Pick the node for a job that plans a run or runs its `[[steps]]`.
 
-        A plan may wait for a server too, and often runs the only shard.
+        This node takes such jobs until it runs `SMALL_LEASE` long jobs, and then the other node with the most `Credit`
+        does. Even planning jobs are spread, because they may wait for a server, and often copy the run's only shard.
         """
         me = self._scheduler.me
         if me in nodes and self._executor.concurrency - self._own_credit.long < SMALL_LEASE:
@@ -211,9 +216,10 @@ class LoadBalancer:
     # ---- short jobs of bulk groups and live tasks
 
     def _pick_short_job_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
-        """Pick this node if it has credit for short jobs, or else the node with the most credit.
+        """Pick this node if it has `Credit` for short jobs, or else the node with the most. None if no node has any.
 
-        This node is preferred because slots are already spread evenly.
+        Preferring this node does not overload it, because the slots, and so the tasks, are spread evenly over the
+        nodes.
         """
         nodes = [node for node in eligible if self._get_credit(node).short > 0]
         if speeds is not None:
@@ -225,7 +231,9 @@ class LoadBalancer:
     def _pick_least_busy_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
         """Pick a node for solo jobs. This node takes the first few, and more only if no other has more room.
 
-        Another node gets one small lease until it answers, because other stewards may lease to it at the same time.
+        If another node is picked, its `Credit` is cut to at most `SMALL_LEASE` until it reports again, because other
+        stewards may lease to it at the same time. Returns None if no node has room, or if the jobs should wait for such
+        a report, in which case `awaits_credit` is set.
         """
         # A starved flow gets its jobs regardless of how busy the nodes are.
         if self._flow_credit:

@@ -10,7 +10,7 @@ from state.facts import FIRST_RUN, BoundNames, Fields, merge_fields, subtract_fi
 
 
 def merge_run_names(run: RunFacts) -> BoundNames:
-    """Return what the plan and the shards of one run have reported."""
+    """Return the names of the tables and columns that the plan and the shards of one run have found."""
     plan = merge.pick_plan(run)
     fact = merge.pick_run_fact(run.facts)
     names = BoundNames().add(plan.names if plan else None).add(merge.sum_totals(run).names)
@@ -20,7 +20,8 @@ def merge_run_names(run: RunFacts) -> BoundNames:
 def merge_task_names(task: TaskFacts, *, without: str = "") -> BoundNames:
     """Merge the table and column names of all runs of a task, except the run `without` and its retries.
 
-    Only the last run tells which tables are held back. A table may be gone since, and its name may return.
+    The tables that are held back (kept from the sinks) are taken from the last run only. A table that an earlier run
+    held back may have been dropped since, and another one may get its name.
     """
     pruned = BoundNames()
     for summary in task.summaries:
@@ -60,6 +61,6 @@ def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
 
 
 def describe_held_names(held: Fields) -> list[str]:
-    """Return a name such as `orders` for each table that is held back, and `orders.note` for each column."""
+    """Name what is held back from the sinks: `orders` for a whole table, and `orders.note` for a column."""
     names = [stream for stream, columns in held.items() if not columns]
     return names + [f"{stream}.{name}" if stream else name for stream, columns in held.items() for name in columns]

@@ -17,9 +17,10 @@ _Treatment = tuple[bool, int]
 
 
 def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[TaskKey]:
-    """Hold back, release, drop or reprioritise the waiting tasks of a submission. Repeating it changes nothing.
+    """Apply a submission's commands to its `BulkGroup`s: pause, resume, drop or reprioritise the waiting tasks.
 
-    Returns the leased tasks that must stop. The caller makes them live tasks, which record what their jobs have done.
+    Returns the leased tasks that must stop. The caller turns each into a `LiveTask`, which records what its job has
+    done. Repeating the call changes nothing.
     """
     groups = scheduler.bulk.get((slot, name))
     if not groups:
@@ -97,7 +98,7 @@ def fail_waiting_tasks(scheduler: SchedulerState, group: BulkGroup, error: str, 
 
 
 def collect_scheduled_tasks(scheduler: SchedulerState, slot: int, name: str) -> BitMap:
-    """Return the tasks of a submission that are live or in a bulk group."""
+    """Return the indices of a submission's tasks that the steward holds, as a `LiveTask` or in a `BulkGroup`."""
     indices = BitMap(key[2] for key in scheduler.tasks.list_slot_keys(slot) if key[1] == name)
     for group in scheduler.bulk.get((slot, name), ()):
         indices.update(group.pending, group.leased, group.collect_unrecorded_indices())

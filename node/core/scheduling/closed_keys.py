@@ -15,7 +15,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 
 MAX_CLOSED_TIME = 900.0
-"""The most seconds for which one response closes a key."""
+"""The most seconds for which one response closes a key, which stops all requests under a `rate_key` or to a server."""
 MIN_BACKOFF = 1.0
 MAX_BACKOFF = 30.0
 """A response that names no time closes a key for `MIN_BACKOFF` seconds. Each failed probe doubles that, up to this."""
@@ -26,10 +26,10 @@ PROBE_POLL_INTERVAL = 0.25
 
 
 class KeyClosure:
-    """Tracks whether one key is closed. `probe` is the id of the probe that is under way, if any.
+    """The circuit breaker of one key, which is a `rate_key` or a `ServerKey`.
 
-    A closed key allows no request until its period ends. Then it allows one, the probe. The key opens unless the probe
-    fails too. It also opens if the probe is lost, unless another one is started.
+    A closed key allows no request until its period ends. Then it allows one, the probe, whose id is in `probe`. The key
+    opens unless the probe fails too. It also opens if the probe is not reported in time, unless another one is started.
     """
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class KeyClosure:
         return 0.0 if self.probe is None else PROBE_POLL_INTERVAL
 
     def start_probe(self, now: float) -> str:
-        """Return the id of a new probe."""
+        """Start a probe (one trial request), and return its id. If it is not reported in time, the key opens."""
         self.probe = repr(now)
         self._opens_at = now + PROBE_TIMEOUT
         return self.probe
@@ -75,7 +75,7 @@ class KeyClosure:
 
 
 def list_probe_candidates(queue: RateQueue[BacklogItem], now: float) -> tuple[list[BacklogItem], list[BacklogItem]]:
-    """Return the held items that could start now, as two lists: items that have not failed yet, and items that have."""
+    """Return the queue's items that could test its closed key now: those that have not failed yet, and the others."""
     untried: list[BacklogItem] = []
     failed: list[BacklogItem] = []
     for item in queue.list_held_items():
@@ -92,9 +92,10 @@ def list_probe_candidates(queue: RateQueue[BacklogItem], now: float) -> tuple[li
 
 
 def admit_probe(scheduler: SchedulerState, queue: RateQueue[BacklogItem], candidates: Sequence[BacklogItem]) -> None:
-    """Admit one task of these held items, whatever its priority.
+    """Let one task of these waiting items be leased, whatever its priority, to test whether their server works again.
 
-    Bad tasks are often neighbours. So the task batches take turns, and the task is drawn at random from its task batch.
+    Tasks that fail by their own fault are often neighbours. So the task batches take turns, and the task is drawn at
+    random from its task batch.
     """
     by_batch = group_pairs((get_batch(scheduler, item), item) for item in candidates)
     batch = min(by_batch, key=lambda name: queue.probed_at.get(name, -math.inf))

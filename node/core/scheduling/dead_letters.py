@@ -26,7 +26,7 @@ def derive_letter_id(run: str, shard: str, position: object) -> str:
 
 
 def build_letter_facts(run: str, reported: Iterable[DeadLetter], attempt: int, at_ms: int) -> list[LetterFact]:
-    """Convert the dead letters that a run over a source reported into their stored form."""
+    """Convert the dead letters that a job has reported into their stored form."""
     return [
         LetterFact(
             id=derive_letter_id(run, letter.shard, letter.digest or letter.position),
@@ -125,7 +125,7 @@ def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: C
 
 
 def list_pending_letters(request: RunRequest, facts: TaskFacts, stream: str = "") -> list[dict[str, object]]:
-    """Return the dead letters of a replay that are still listed. Another replay may have cleared some of them.
+    """Return the dead letters of a replay request that are neither erased nor replayed by now.
 
     If `stream` is given, only the dead letters of that stream are returned.
     """
@@ -140,17 +140,18 @@ def list_replayed_streams(request: RunRequest, facts: TaskFacts) -> set[str]:
 
 
 def _map_letter_streams(facts: TaskFacts) -> dict[str, str]:
-    """Map the id of each dead letter to its stream, which the key of its shard names, or else the letter itself."""
+    """Map the id of each dead letter to the stream in its shard key or, if that key has none, to its own `stream`."""
     return {
         letter.id: split_shard_key(letter.shard)[0] or letter.stream for _, letter in merge.list_dead_letters(facts)
     }
 
 
 def list_replay_records(request: RunRequest, facts: TaskFacts, stream: str = "") -> tuple[object, ...]:
-    """Return the records to replay, in the order of the request, with None for each dead letter that was cleared.
+    """Return one entry for each dead letter of the request, in order: its record, or None if it is to be skipped.
 
-    So each dead letter keeps its number, which is its position, in every attempt. A record that is null is sent as the
-    text "null".
+    A dead letter is skipped if it is erased, already replayed, or of another stream than a given `stream`. The None
+    keeps the numbers of the others, which are the replay's checkpoints, equal in every attempt. A record that is itself
+    null is returned as the text "null".
     """
     waiting = {item["id"] for item in list_pending_letters(request, facts, stream)}
     return tuple(_get_record(letter) if letter.get("id") in waiting else None for letter in request.letters)
@@ -174,7 +175,7 @@ def count_passed_transforms(request: RunRequest, facts: TaskFacts) -> tuple[int,
 
 
 def list_letter_types(request: RunRequest, facts: TaskFacts) -> tuple[str, ...]:
-    """Return the `types` of each dead letter of a replay."""
+    """Return the `DeadLetter.types` of each dead letter of a replay: the types that its JSON form does not show."""
     stored = {letter.id: letter.types for _, letter in merge.list_dead_letters(facts)}
     return tuple(stored.get(item.get("id", ""), "") for item in request.letters)
 
@@ -196,8 +197,9 @@ def _parse_step_number(position: object) -> int:
 def split_replayed_letters(request: RunRequest, reported: Iterable[DeadLetter]) -> tuple[set[str], list[DeadLetter]]:
     """Return the ids of the dead letters that have failed again in a replay, and the new dead letters.
 
-    A position begins with the number of the replayed letter, from 1. Only the rows of a target that was read again are
-    new. Its other rows are stored now, so its own letter must go.
+    A position begins with the number of the replayed letter, from 1. New dead letters arise only if a letter stood for
+    a failed target, which was now read, and some of its rows were rejected. That letter does not count as failed again,
+    because the target's other rows are stored.
     """
     originals = request.letters
     failed_ids = set()

@@ -18,15 +18,19 @@ from state.facts import FIRST_RUN
 from state.merge import RunRequest
 
 MAX_EDIT_RESTARTS = 9
-"""How often edits replace a run that has not begun. The ids of more successors would no longer sort by age."""
+"""How often a run that has not begun is replaced by a new one because its task was edited.
+
+The id of the new run contains this count, and would no longer sort by age with two digits.
+"""
 EDITED_BEFORE_START = "the task was edited after the run was requested"
 
 
 def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms: int) -> bool:
-    """Check whether an earlier steward may have begun this run under an older definition, although it has no fact.
+    """Check whether an earlier steward may have begun this run with an older spec, although the run has no fact.
 
-    Small tasks run without a fact, and a steward may die before its fact is replicated. It may also have missed an edit
-    that was made shortly before the run was due. `adopted_ms` is the time at which this node became the steward.
+    A run can lack a fact because small tasks run without one, or because its steward died before the fact was
+    replicated. That steward may also have missed an edit that was made shortly before the run was due. `adopted_ms` is
+    the time at which this node became the steward.
     """
     facts = task.facts.runs.get(request.run)
     if (facts and facts.facts) or request.kind == "letters" or count_restarts(request.run):
@@ -46,7 +50,7 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
 
 
 def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[str], bool]) -> str:
-    """Say why the open run must start again under the task's current definition, or return "" if it continues."""
+    """Say why the open run must start again with the task's current spec, or return "" if it continues."""
     facts = task.facts.runs.get(run.name)
     if facts is not None and collect_fingerprints(facts) - {run.fingerprint}:
         return "both sides of a network partition began it, with different definitions of the task"

@@ -68,7 +68,10 @@ def find_creation_revision(facts: TaskFacts) -> int:
 
 
 def iter_current_runs(submission: SubmissionFacts, facts: TaskFacts) -> Iterator[tuple[str, RunFact | None]]:
-    """Yield the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
+    """Yield the id and the fact of each run of a named task since it was last created, the newest first.
+
+    The fact is None for a first run that ended in a `BulkGroup`, because such a run has no fact of its own.
+    """
     created = find_creation_revision(facts)
     for name in reversed(facts.runs):
         fact = merge.find_run_fact(facts, name)

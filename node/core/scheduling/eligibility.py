@@ -18,7 +18,7 @@ _ANYWHERE = PlacementSpec()
 NO_FOLDER = "?"
 """A root fingerprint that matches no folder of any node."""
 INFO_REPEATS_PER_TURN = 8
-"""The number of peers per turn that get this node's `NodeInfo` again, although they have confirmed it."""
+"""The number of peers that get this node's `NodeInfo` again each time it is sent, although they have confirmed it."""
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +27,7 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         plugins: The plugins, each as "kind:name".
         roots: Maps the name of each root to the fingerprint that its folder must have.
-        origin: The task's home node. Its folders are accepted whatever their fingerprints.
+        origin: The node that has the task's local files (`Home`). Its folders are accepted whatever their fingerprints.
         spec: The task's spec, from which `sides` derives the separate needs of the source and the sinks.
         has_placed_sides: Whether the source or a sink has a placement of its own, which `placement` leaves out.
         steps: The programs and secrets of the task's `[[steps]]`. Set only for a job that runs them.

@@ -67,7 +67,11 @@ class EligibleNodes:
     def choose_sink_nodes(
         self, needs: TaskRequirements, node: NodeId, seed: str = "", select: SelectNodes = list
     ) -> tuple[str, ...]:
-        """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
+        """Return `Job.sink_nodes` for a job on `node`: the node that runs each sink, or `()` if `node` runs them all.
+
+        An entry is "" for a sink that `node` runs, and `NO_SINK_NODE` if no node can run it. Jobs with different seeds
+        are spread over the candidates.
+        """
 
         def is_local(side: TaskRequirements) -> bool:
             if (info := self._node_info.get(node)) is None:
@@ -86,7 +90,7 @@ class EligibleNodes:
         return chosen if any(chosen) else ()
 
     def list_alternative_nodes(self, task: LiveTask, shard: LiveShard, fault: Fault) -> list[NodeId]:
-        """List the nodes that can do what has failed: the job, or its remote sink. The failed node is among them."""
+        """List the nodes that can run the failed part: the job, or its remote sink. The failed node counts too."""
         assert task.run is not None
         sink = find_remote_sink(fault, task.run.effective.spec, shard.sink_nodes)
         return self.list_eligible_nodes(task.needs) if sink is None else self.list_sink_nodes(task.needs)[sink]

@@ -41,10 +41,10 @@ _SERVER = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]*)")
 
 
 def list_endpoints(tenant: str, spec: TaskSpec, side: str = "") -> list[int]:
-    """Return the digests of a task's endpoints: only the one for `side`, if that is "source" or "sink".
+    """Return the digests of a task's endpoints. An endpoint is a plugin with its server, connection or function.
 
-    Otherwise the list has the source, the sinks, and last the combination of all plugins. The last one stands for
-    errors that belong to neither side.
+    If `side` is "source" or "sink", the list has only the digest of that side. Otherwise it has three: for the source,
+    for the sinks, and for all plugins together. The last one stands for errors that belong to neither side.
     """
     if side == "source":
         return [_hash_tables(tenant, [spec.source])]
@@ -72,7 +72,10 @@ class _Failure(NamedTuple):
 
 
 class FailingEndpoints(dict[int, _Failure]):
-    """The endpoints whose last job on this node has failed for a reason that may lie with the host, oldest first."""
+    """The endpoints whose last job on this node has failed for a reason that may lie with the host, oldest first.
+
+    An endpoint is a plugin with its server, connection or function. The keys are the digests of `list_endpoints`.
+    """
 
     def record_report(self, job: Job, report: JobReport, *, started: float, now: float) -> None:
         """Add the endpoint at which a job has failed, or remove the endpoints at which it has worked."""
@@ -109,6 +112,6 @@ class FailingEndpoints(dict[int, _Failure]):
             self.pop(endpoint, None)
 
     def announce(self, now: float) -> list[EndpointFailure]:
-        """Drop the failures that are too old, and return the others in the form that `HeldJobs` carries."""
+        """Forget the failures older than `FORGET_AFTER`, and return the others with their age and backoff."""
         self.forget([endpoint for endpoint, failure in self.items() if now - failure.at > FORGET_AFTER])
         return [EndpointFailure(endpoint, now - at, backoff) for endpoint, (at, backoff) in self.items()]

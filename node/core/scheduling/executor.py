@@ -39,11 +39,17 @@ from node.core.scheduling.places import Places
 from state.replication.messages import Send
 
 SMALL_LEASE = 16
-"""The most places that one lease takes while other nodes have room. A worker opens as many connections to one host."""
+"""The most `Places` for short jobs that one lease takes while other nodes have room.
+
+It equals the number of connections that a worker opens to one host.
+"""
 MIN_REFILL = 2 * SMALL_LEASE
-"""The number of free places from which a busy node takes more jobs without waiting for `REFILL_INTERVAL`."""
+"""The number of free `Places` from which a busy node takes more short jobs without waiting for `REFILL_INTERVAL`."""
 REFILL_INTERVAL = 0.04
-"""Seconds for which a nearly full node waits for more free places. Longer: cheaper jobs, but more idle places."""
+"""Seconds for which a nearly full node waits for more of its jobs to end, so that it can start many together.
+
+A longer time makes each job cheaper, but leaves more of the node's capacity idle.
+"""
 RESEND_INTERVAL = 1.0
 """Seconds until an unconfirmed final report is sent again."""
 MAX_RESENDS_PER_TICK = 500
@@ -53,7 +59,10 @@ Thousands can be unconfirmed if a steward that leases bundles answers late.
 """
 HOLDING_INTERVAL = 2.0
 REPORTS_PER_TURN = 8
-"""The number of peers that get a report without news at each `HOLDING_INTERVAL`. This bounds the idle traffic."""
+"""The number of peers that get a report at each `HOLDING_INTERVAL` although nothing has changed for them.
+
+This bounds the traffic of an idle mesh.
+"""
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
 FAILURE_WINDOW_MINUTES = 60
@@ -63,9 +72,9 @@ FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
 class _JobLease:
     """The lease of a job that this node runs.
 
-    `diverged` is true if the new steward knows a position from another execution of this job, and this execution's
-    positions would set it back. This does not matter if the sink reports the position, because then all executions
-    report the same one.
+    `diverged` is true if a new steward has leased the job again with a position that this execution has not reported.
+    The positions of this execution could then set the steward back, so `filter_position` withholds them, unless they
+    come from the sink, which gives all executions the same one.
     """
 
     __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token", "written")
@@ -106,12 +115,14 @@ class _BundleLease(NamedTuple):
 
 
 class Credit(NamedTuple):
+    """How many more jobs a node would take. Solo jobs and jobs that publish are `short`, all others are `long`."""
+
     short: int
     long: int
 
 
 class Executor:
-    """Tracks the jobs that this node has leased, and reports on them.
+    """Tracks the jobs that stewards have leased to this node, and reports on them.
 
     `steward_of(task)` returns the steward of the task's slot as far as this node knows, or None if it has none.
     """
@@ -179,9 +190,10 @@ class Executor:
         return [*(lease.job for lease in self._leases.values()), *(bundle.first for bundle in self._bundles)]
 
     def awaits_more_room(self, now: float) -> bool:
-        """Check whether a backlog keeps this node full, and only a few places have become free since its last bundle.
+        """Check whether this nearly full node should wait for more jobs to end before it takes new short jobs.
 
-        Jobs that start together share messages, commits and the caches of the processor.
+        It waits at most `REFILL_INTERVAL` after its last bundle. Jobs that start together are cheaper, because they
+        share messages, commits and the caches of the processor.
         """
         is_nearly_full = 0 < self.concurrency - self.places.taken < min(MIN_REFILL, self.concurrency // 2)
         return is_nearly_full and now < self._refilled_at + REFILL_INTERVAL
@@ -199,7 +211,7 @@ class Executor:
         return Credit(max(0, self.concurrency - self.places.taken), max(0, self.concurrency - long_jobs))
 
     def compute_credit_share(self) -> Credit:
-        """Return the credit that each other steward gets."""
+        """Return how many more jobs each other steward may lease to this node: an equal share of `compute_credit`."""
         short, long = self.compute_credit()
         stewards = len(self._peers) + 1
         # Rounded up, so that an idle node with many peers does not report to each that it has no room.
@@ -294,12 +306,15 @@ class Executor:
                 self._effects.append(SetRate(key, rate))
 
     def _queue_permitted_jobs(self) -> None:
-        """Start the jobs that were waiting for their slot's lease."""
+        """Start the jobs whose steward has now confirmed that it holds the majority lease of their slot."""
         self._jobs_to_start += [lease.job for job in self.permits.ready if (lease := self._leases.get(job.key))]
         self.permits.ready.clear()
 
     def handle_permit_reply(self, steward: NodeId, reply: messages.PermitReply, now: float) -> None:
-        """Apply a steward's reply on how long jobs may run under the leases of their slots."""
+        """Apply a steward's reply on how long jobs may run under the majority leases of their slots.
+
+        A job that has not started yet is stopped if the steward no longer leases it to this node.
+        """
         for key in reply.not_leased:  # a running job gets no more time, and stops on its own
             lease = self._leases.get(key)
             if lease is not None and lease.owner == steward and not lease.stopping and self.permits.is_job_waiting(key):
@@ -322,7 +337,10 @@ class Executor:
             self._effects.append(StopJob(key, drain))
 
     def handle_report(self, report: JobReport, now: float) -> None:
-        """Pass the runner's report on a job to its steward."""
+        """Pass the runner's report on a job to its steward.
+
+        A final report ends the job's lease, and is kept until a steward confirms it.
+        """
         if (lease := self._find_lease(report.key)) is None:
             return
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
@@ -371,8 +389,9 @@ class Executor:
             self._next_holding = -math.inf
 
     def handle_bundle_report(self, report: BundleReport, now: float) -> list[messages.BundleSucceeded]:
-        """Handle the runner's report on a bundle. Returns the successes that this node's steward must record at
-        once.
+        """Handle the runner's report on a bundle, and send its successes to the steward that has leased it.
+
+        If that steward is this node, the successes are returned instead, and the caller must record them at once.
         """
         bundle = report.bundle
         successes = []
@@ -414,7 +433,7 @@ class Executor:
                 self._unacked_reports.pop(key, None)
 
     def set_paused(self, *, paused: bool) -> None:
-        """Take no more jobs, and stop those under way, so that other nodes run them."""
+        """Pause or resume this node. A paused node asks for no jobs and stops its own, so that other nodes run them."""
         self.paused = paused
         if paused:
             self.drain_jobs()
@@ -434,7 +453,7 @@ class Executor:
         self._reported_credit = {peer: credit for peer, credit in self._reported_credit.items() if peer in live}
 
     def handle_query(self, steward: NodeId) -> None:
-        """Include the steward in the next report."""
+        """Answer a `HeldJobsQuery`: send this steward the next periodic report, even if nothing has changed."""
         self._queried_by.add(steward)
 
     def tick(self, now: float) -> None:
@@ -467,7 +486,7 @@ class Executor:
             self._queue_report(to, report)
 
     def _stop_orphaned_jobs(self) -> None:
-        """Stop jobs that wait for their slot's lease after their steward has died. They would wait for ever."""
+        """Stop the jobs that wait for a dead steward to confirm its slot's majority lease. They would wait for ever."""
         for key, lease in list(self._leases.items()):
             orphaned = lease.owner != self.me and lease.owner not in self._peers
             if orphaned and not lease.stopping and self.permits.is_job_waiting(key):

@@ -16,29 +16,32 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 
 MIN_STREAK = 5
-"""The number of different tasks that must fail in a row before a key closes."""
+"""The number of different tasks that must fail in a row at a server or login before its tasks are held back."""
 SUCCESS_DELAY = 1.0
-"""Seconds for which a streak waits for the successes that are being committed."""
+"""Seconds that a `Streak` of failures must last to count as an outage, as successes may still be being committed."""
 CERTAIN_STREAK = 32
-"""The length from which a streak closes its key without waiting for `SUCCESS_DELAY`."""
+"""The number of failed tasks from which a `Streak` counts as an outage without waiting for `SUCCESS_DELAY`."""
 STREAK_TIMEOUT = 600.0
 """Seconds without a failure after which a streak is forgotten."""
 FALSE_ALARM_FACTOR = 4
 FALSE_ALARM_SECONDS = 60.0
-"""After a false alarm, the next streak must be `FALSE_ALARM_FACTOR` times as long, for `FALSE_ALARM_SECONDS`.
+"""After a false alarm, the next `Streak` must be `FALSE_ALARM_FACTOR` times as long, for `FALSE_ALARM_SECONDS`.
 
-So a stretch of bad tasks costs the good ones behind it only a few pauses. This applies only to tasks that can have no
-health check.
+A false alarm is a supposed outage that ends with one of its first probes. With the higher threshold, many failing tasks
+in a row pause the good ones behind them only a few times. This applies only to tasks that can have no health check.
 """
 BUSY_MS = 3000
-"""A key counts as having a backlog if another task has used it within this time, even if tasks arrive one by one."""
+"""A login counts as used by many tasks if another task has succeeded with it within this many milliseconds.
+
+This also recognises tasks that arrive one by one, and so are never queued together.
+"""
 MAX_WORKED_KEYS = 20_000
 WORKED_EXPIRY_MS = 8 * 86_400_000
 """For how long a server counts as having worked. This is long enough for a weekly task batch."""
 
 
 class _Success(NamedTuple):
-    """The last success at a key. `leased_at` is the time of the latest lease that has led to a success."""
+    """The last success at a `ServerKey`. `leased_at` is the time of the latest lease that has led to a success."""
 
     at_ms: int
     leased_at: float = -math.inf
@@ -46,12 +49,12 @@ class _Success(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Streak:
-    """The tasks that have failed at one key since its last success.
+    """The tasks that have failed at one server or login (`ServerKey`) since its last success.
 
     Attributes:
         since: When the first of them failed.
         last_at: When the last of them failed.
-        tasks: Maps each of them to its workload.
+        tasks: Maps each of them to its `Workload`.
         answers: The number of other errors with which the server has answered since the last failure.
 
     """
@@ -70,7 +73,10 @@ class Streak:
 
 
 class FailureStreaks:
-    """Tracks the failure streaks of one steward. `worked` holds the last success at each key, oldest first."""
+    """Tracks, for one steward, how many tasks in a row have failed at each server or login, in order to find outages.
+
+    `worked` holds the last success at each `ServerKey`, oldest first.
+    """
 
     def __init__(self, scheduler: SchedulerState) -> None:
         self._scheduler = scheduler
@@ -80,7 +86,7 @@ class FailureStreaks:
         """Key -> the length that a streak needs, and until when."""
 
     def record_success(self, key: ServerKey, leased_at: float) -> None:
-        """Record the success of a job, which ends the streak of its key."""
+        """Record the success of a job at a server or login. This ends its `Streak` if `is_ended_by_success` says so."""
         earlier = self.worked.pop(key, _Success(0))
         self.worked[key] = _Success(self._scheduler.wall_ms, max(leased_at, earlier.leased_at))
         if len(self.worked) > MAX_WORKED_KEYS:
@@ -91,7 +97,10 @@ class FailureStreaks:
             del self.streaks[key]
 
     def record_failure(self, key: ServerKey, task: LiveTask, workload: Workload, leased_at: float) -> bool:
-        """Record the failure of a job, before `task.failed_keys` has it. Returns whether the key must close."""
+        """Record the failure of a job at a server or login. Returns whether the failures now amount to an outage.
+
+        Call it before the key is added to `task.failed_keys`.
+        """
         now = self._scheduler.now
         is_repeated = key in task.failed_keys
         is_overtaken = not key.login and leased_at <= self.worked.get(key, _Success(0)).leased_at
@@ -139,12 +148,15 @@ class FailureStreaks:
         return last.leased_at != leased_at and self._scheduler.wall_ms - last.at_ms < BUSY_MS
 
     def learn_success(self, key: ServerKey, at_ms: int) -> None:
-        """Add a success that another node has seen, or this one before its restart."""
+        """Add a success that no job of this steward has reported, unless a recent one is known for the key.
+
+        It may come from a health check, from another node, or from this node before its restart.
+        """
         if at_ms and not self.get_worked_ms(key):
             self.worked[key] = _Success(at_ms)
 
     def forget_tenant(self, tenant: str) -> None:
-        """Forget which servers have worked for a deleted tenant. Its streaks expire, and its keys open when empty."""
+        """Forget which servers have worked for a deleted tenant. Its streaks and outages end by themselves."""
         for key in [key for key in self.worked if key.belongs_to(tenant)]:
             del self.worked[key]
 

@@ -1,6 +1,6 @@
 """What a report says about a host: on which one an error arose, and whether a job has worked there.
 
-The steward names the host in each error. That also covers the death of a worker.
+The steward fills in `Fault.host` where a report lacks it. So an error names its host even if the worker has died.
 """
 
 from collections.abc import Callable
@@ -38,7 +38,10 @@ def get_local_fault(report: JobReport) -> Fault | None:
 
 
 def has_worked(report: JobReport, position: object) -> bool:
-    """Check whether the job has finished, or has committed beyond `position`, as a job that never ends does."""
+    """Check whether a report shows that the job works on its host: it has finished, or has made progress.
+
+    Progress means written rows, or a commit beyond `position`. It counts because some jobs never finish.
+    """
     if report.state == "progress":
         return report.counts.written > 0 or report.position not in (None, position)
     return report.state in ("done", "planned")

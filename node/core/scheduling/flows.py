@@ -20,7 +20,7 @@ from node.core.scheduling.task import LiveTask, derive_requirements
 MAX_SORTED_PER_TICK = 100
 """Queued items that are sorted into flows at once, to keep the tick short. The newest go first."""
 FLOWS_PER_PLACE = 4
-"""Flows that may have slow jobs at once, for each place of `concurrency`. Further flows wait for credit."""
+"""How many `Flows` may have leased jobs at once, per unit of `concurrency`. Others wait until a node has room."""
 _SERVER = re.compile(r"[\w+]+://[^/?#]*")
 
 
@@ -31,7 +31,11 @@ class _QueueKey(NamedTuple):
 
 
 class Flows:
-    """An index of a steward's short items by flow. An item that has ended is dropped when it is next seen."""
+    """Groups a steward's queued short jobs into flows, so that a slow server cannot hold up the jobs of other servers.
+
+    A flow is the work that has the same plugins, servers and placement. Each flow gets a few jobs leased even if all
+    nodes are full. An item that has ended is dropped when it is next seen.
+    """
 
     def __init__(self, scheduler: SchedulerState, executor: Executor) -> None:
         self._scheduler = scheduler
@@ -58,7 +62,7 @@ class Flows:
         self._leased = {flow: items for flow, items in self._leased.items() if self._count_jobs(flow, UNLIMITED)}
 
     def iter_starved_items(self) -> Iterator[tuple[BacklogItem, int]]:
-        """Yield the next items of the flows that have less than their share, each with the number of missing jobs."""
+        """Yield the next items of the flows that have less than their share of leased jobs, with the number missing."""
         backlog = self._scheduler.backlog
         share = max(1, min(SMALL_LEASE, self._executor.concurrency // len(self.queues)))
         max_flows = FLOWS_PER_PLACE * self._executor.concurrency
@@ -103,7 +107,7 @@ class Flows:
         return item.leased_count if item.is_short and self._scheduler.is_stewarded(item) else 0
 
     def _derive_flow(self, item: BacklogItem) -> Hashable:
-        """Return what identifies the flow of an item. None for an item that has ended."""
+        """Return the key of an item's flow: its plugins, servers, placement and the like. None if it has ended."""
         assert isinstance(item, BulkGroup | LiveTask)
         if not self._scheduler.is_stewarded(item):
             return None

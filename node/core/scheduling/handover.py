@@ -30,7 +30,10 @@ MAX_HANDOVER_SLOTS = 256
 MAX_CLOSING_SECONDS = 10.0
 """Seconds for which a slot waits for its jobs to commit and for its successor. Its tasks stand still meanwhile."""
 MAX_REQUEST_SECONDS = 60.0
-"""Seconds for which one solo job without a position can keep its slot here. It may be a stream that never ends."""
+"""The most seconds for which a solo job without a checkpoint delays the handover of its slot to another steward.
+
+A handover would repeat the job's work. The limit is needed because the job may never end.
+"""
 
 
 class Handovers:
@@ -39,7 +42,7 @@ class Handovers:
         self._reclaimer = reclaimer
         self._results = results
         self._successors: dict[int, NodeId] = {}
-        """Closing slot that has not been offered yet -> the node that is to get it."""
+        """Slot whose jobs are being stopped, and that has not been offered yet -> the node that is to get it."""
         self.candidates: set[int] = set()
         """The slots that may have to move. Add a slot when it is adopted, and all slots when the members change."""
 
@@ -77,7 +80,7 @@ class Handovers:
         self._offer_slots(successors, math.inf)
 
     def offer_closed_slots(self) -> None:
-        """Offer the closing slots whose jobs have stopped since. Call it with each tick."""
+        """Offer the slots that were waiting for their jobs to stop, if these have stopped. Call it with each tick."""
         waiting = {slot: node for slot, node in self._successors.items() if slot in self._scheduler.closing_slots}
         self._successors = {}
         self._offer_slots(waiting)
@@ -101,7 +104,10 @@ class Handovers:
         )
 
     def _should_postpone(self, slot: int) -> bool:
-        """Check whether the slot may stay here, and a move would now repeat the work of a solo job."""
+        """Check whether the handover of the slot should wait, because it would repeat the work of a solo job.
+
+        It never waits if the slot's jobs are already being stopped, or if this node is no longer a replica of the slot.
+        """
         scheduler = self._scheduler
         if scheduler.is_slot_closing(slot) or scheduler.me not in scheduler.ownership.placement.get_replicas(slot):
             return False
@@ -119,9 +125,9 @@ class Handovers:
         return [group for submission in submissions for group in self._scheduler.bulk.get((slot, submission), ())]
 
     def _stop_jobs(self, slot: int, grace: float) -> None:
-        """Begin to close the slot if it has a run or queued tasks, and revoke its leases.
+        """Prepare the slot for a handover: revoke the leases of its runs, and lease no other job for `grace` seconds.
 
-        A slot stays closing for `grace` seconds, and does not close again afterwards.
+        This does nothing if the slot has neither a run nor queued tasks. Calling it again does not extend the time.
         """
         scheduler = self._scheduler
         if any(group.pending for group in self._list_bulk_groups(slot)):
@@ -133,7 +139,10 @@ class Handovers:
                     self._reclaimer.revoke_leases(scheduler.tasks[key], drain=True)
 
     def _must_wait(self, slot: int) -> bool:
-        """Check whether a job of a closing slot still runs, or its last report is not in the ledger yet."""
+        """Check whether a slot's handover must wait for a running job, or for progress that is not in the ledger.
+
+        Such progress is then written with the next flush. The wait ends with the time that `_stop_jobs` has set.
+        """
         scheduler = self._scheduler
         if not scheduler.is_slot_closing(slot):
             return False

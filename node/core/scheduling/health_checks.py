@@ -44,13 +44,13 @@ FAILURES_PER_CHECK = 10
 MAX_POSTPONED_SECONDS = 3.0
 """Seconds that a postponed failure waits before a server that was up is checked again."""
 POSTPONED_RETRY_DELAY = 15.0
-"""Seconds after which a task with a postponed failure is tried again, if no verdict has ended it."""
+"""Seconds after which a task with a `PostponedFailure` is tried again, unless that failure has become final."""
 PROBES_PER_CHECK = 3
-"""During an outage, the check is repeated after the first probe, and then once per this many probes."""
+"""During an outage, the health check is repeated after the first failed probe (trial task), then once per this many."""
 MIN_CHECK_INTERVAL = 1.0
 """Seconds between two checks of a workload."""
 MIN_SEARCH_INTERVAL = 30.0
-"""Seconds for which a workload is not checked for its failures, after a check has found no request to repeat."""
+"""Seconds for which failures start no health check of a `Workload`, after one has found no request to repeat."""
 VERDICT_TIMEOUT = 600.0
 """Seconds without a check after which its verdict is forgotten. This outlasts the longest default retry delay."""
 
@@ -99,7 +99,7 @@ def identify_workload(submission: SubmissionFacts, spec: TaskSpec) -> Workload:
 
 
 def identify_item_workload(scheduler: SchedulerState, item: BacklogItem) -> Workload:
-    """Return the workload of a live task with an open run, or of the tasks of a bulk group."""
+    """Return the `Workload` of a `LiveTask` with an open run, or of the tasks of a `BulkGroup`."""
     if isinstance(item, BulkGroup):
         submission = scheduler.replicator.ensure_ledger(item.slot).submissions[item.submission]
         index = item.pending[0] if item.pending else next(iter(item.leased), 0)
@@ -159,9 +159,9 @@ def judge_failed_check(report: FailedReport) -> CheckVerdict:
 
 
 class PostponedFailure(NamedTuple):
-    """A failure that ends its shard if the server turns out to be up.
+    """A shard's last failed attempt, which becomes final only if a health check does not find its server down.
 
-    `attempt` is the number of the attempt that the shard has scheduled while it waits for the verdict.
+    `attempt` is the number of the extra attempt that the shard has scheduled while it waits for the check.
     """
 
     task: LiveTask
@@ -173,7 +173,9 @@ class PostponedFailure(NamedTuple):
 
 @dataclass(eq=False, kw_only=True)
 class HealthCheck:
-    """The health check of one key for one workload. Times are in seconds, on the clock of the scheduler.
+    """Tests whether a server or login still works for one `Workload`, by repeating a request that has worked.
+
+    Times are in seconds, on the clock of the scheduler.
 
     Attributes:
         spec: The spec of one task of the workload.
@@ -200,16 +202,17 @@ class HealthCheck:
 
     @property
     def blames_tasks(self) -> bool:
-        """Whether the tasks of the workload use their own attempts, instead of waiting for the server.
+        """Whether failures use up the attempts of the workload's tasks, instead of making them wait for the server.
 
-        Restarted tasks do so even without a check. They have failed before, so they are probably bad.
+        They do if the server is up. If no request could be repeated, they do with `is_presumed_up`, and for tasks that
+        the user has retried: these have failed before, so they are probably at fault.
         """
         if self.verdict is CheckVerdict.UNKNOWN:
             return self.workload.is_retry or self.is_presumed_up
         return self.verdict is CheckVerdict.UP
 
     def is_due(self, now: float) -> bool:
-        """Check whether a postponed failure or a run of failures needs a new verdict now."""
+        """Check whether the health check must run now, for a `PostponedFailure` or after many failures in a row."""
         if self.is_running or now < self.started_at + MIN_CHECK_INTERVAL:
             return False
         if self.postponed and self.verdict is not CheckVerdict.UP:
@@ -278,13 +281,16 @@ class HealthChecks:
             self.send(check)
 
     def record_success(self, key: ServerKey, workload: Workload, leased_at: float) -> None:
-        """Record the success of a task, which proves as much as a check that was started with its lease."""
+        """Record the success of a task. The failures that were postponed before its lease become final (`confirmed`).
+
+        The success proves that the server was up, just like a health check that was started at `leased_at`.
+        """
         if check := self.find_check(key, workload):
             check.failures = 0
             self._confirm_failures(check, before=leased_at)
 
     def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
-        """Record the result of a check, and settle the failures that have waited for it."""
+        """Record the result of a check. Its postponed failures become final (`confirmed`), get a retry, or wait on."""
         # The earlier verdict has kept the key open. Without a new one, these tasks must get the chance to close it.
         has_lost_reference = check.verdict is CheckVerdict.UP and verdict is CheckVerdict.UNKNOWN
         check.is_running = False

@@ -42,13 +42,14 @@ MAX_JOBS_PER_PASS = 500
 FIRST_ATTEMPT_COST = 25
 """The first attempt to lease a bulk group costs as much as this many leases, even if no node can take it."""
 MAX_UNPLACEABLE_RETRIES = 50
-"""Items that no node is eligible for, tried in one call of `retry_parked_items`. They may wait for days, and each
-attempt decodes the options of their plugins.
+"""The most items without an eligible node that one call of `retry_parked_items` queues again.
+
+They may wait for days, and each attempt decodes the options of their plugins.
 """
 STARVED_AFTER = 10.0
-"""Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
+"""Seconds after which a waiting tenant gets one job on this node, even if other tenants' jobs fill the node."""
 MAX_REFILLED_FLOWS = 8
-"""If more flows wait, they get their share only at ticks. Checking all of them after each event would cost too much."""
+"""The most waiting `Flows` that are served after each event. More would cost too much, and are served only at ticks."""
 
 
 class Leasing:
@@ -116,13 +117,16 @@ class Leasing:
         self._still_parking = self._scheduler.backlog.parked_count > parked
 
     def retry_parked_items(self) -> None:
-        """Try the parked items again, once the last pass is complete. Otherwise later work never gets a turn."""
+        """Queue the items again that were set aside (parked) because no node could take them.
+
+        This does nothing while `assign_jobs` is still parking items, or the work behind them would never get a turn.
+        """
         if not (self._still_parking and self._scheduler.backlog.has_waiting):
             self._scheduler.backlog.unpark_items(UNLIMITED if self._found_place else MAX_UNPLACEABLE_RETRIES)
             self._found_place = False
 
     def serve_starved_tenants(self) -> None:
-        """Lease one job here to each tenant that has none here and has waited for long, even without credit.
+        """Lease one job to each tenant that has waited `STARVED_AFTER` and has no job on this node, even if it is full.
 
         Otherwise a tenant whose jobs never end could keep all others out.
         """
@@ -137,7 +141,7 @@ class Leasing:
                 self._assign_backlog_item(heads[tenant])
 
     def serve_starved_flows(self) -> None:
-        """Lease each flow its share of short jobs, even without credit."""
+        """Lease each flow (the work for the same servers; see `Flows`) its share of short jobs, even on full nodes."""
         if not self.flows.queues:
             return
         for item, missing in islice(self.flows.iter_starved_items(), MAX_ITEMS_PER_PASS):
@@ -145,7 +149,11 @@ class Leasing:
                 self._assign_backlog_item(item)
 
     def _assign_backlog_item(self, item: BacklogItem) -> int:
-        """Lease jobs of the item, and return how many. Remove an item without more work; park one that got no node."""
+        """Lease jobs of the item, and return how many.
+
+        An item without more work leaves the backlog. One whose server is down moves to the queue of that outage, and
+        one that got no node is set aside until `retry_parked_items`.
+        """
         if self._outages.closed and self._outages.hold_item(item):
             return 0
 
@@ -284,7 +292,7 @@ class Leasing:
         return 1
 
     def lease_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
-        """Lease the shard to this node, whatever its credit."""
+        """Lease the shard to `node` and send it the job, however busy that node is."""
         run.token = self._scheduler.ensure_claim(task.id.slot)
         shard.state = "leased"
         shard.node = node

@@ -67,7 +67,7 @@ CONFIRMING_PROBES = 2
 CONFIRMING_SECONDS = 15.0
 """An outage is confirmed after this many failed probes, or this many seconds. Users are not told of a shorter one."""
 MIN_PROBES = 3
-"""Probes that must fail before any task fails without having been tried."""
+"""The number of probes (trial tasks) that must fail in an outage before waiting tasks are failed without an attempt."""
 MIN_ANSWERS = 3
 """The number of unrelated errors in a row that show a server to be up. A single 404 may come from a proxy."""
 RETRY_PROBE_INTERVAL = 4
@@ -76,19 +76,21 @@ RETRY_PROBE_INTERVAL = 4
 Its retry may succeed, because it goes to another node, and because some servers fail each URL once.
 """
 MAX_EARLY_PROBES = 5
-"""Workloads that may probe as soon as they begin to wait, because they may use a healthy endpoint."""
+"""The most `Workload`s of an outage that may try one task as soon as they begin to wait, as their endpoint may work."""
 LOGIN_DELAY = 3.0
 """Seconds for which a task with a refused login waits, to see whether others are refused too."""
 MAX_COMPARED_ITEMS = 100
-"""The number of recent bulk groups in which a task without a task batch looks for others with its login."""
+"""The most recent `BulkGroup`s that are searched for other tasks with the login that was refused to a task."""
 MAX_SORTED_PER_TICK = 200
-"""Backlog items that are compared with the closed keys in one tick, to keep it short."""
+"""The most backlog items that one tick checks for whether they must wait for an outage, to keep the tick short."""
 CLEANUP_INTERVAL = 60.0
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class Outage:
-    """A closed key of a server or a login, and the tasks that wait for it.
+    """A server or login that fails for all tasks, and the tasks that wait for it.
+
+    Its key is *closed* meanwhile: the tasks are held back, except for one *probe* at a time.
 
     Attributes:
         spec: The spec of one task with this key.
@@ -103,7 +105,8 @@ class Outage:
         is_confirmed: Whether it has lasted long enough to tell users.
         is_abandoned: Whether its time is up, so that the steward fails the waiting tasks.
         has_untried_tasks: Whether any task had not failed yet, at the last probe.
-        sweep: The number of the pass over the backlog that collects its tasks; 0 until its first pause has ended.
+        sweep: The number of the pass over the backlog that moves its tasks to `queue`. It is 0 for the first
+            `MIN_BACKOFF` seconds, in which a late success often ends the outage.
 
     """
 
@@ -138,16 +141,21 @@ class Outage:
 
     @property
     def spends_attempts(self) -> bool:
-        """Whether the probes use their own attempts: all tasks have failed, and nothing shows the server to be down."""
+        """Whether a failed probe (trial task) counts against the attempts of its task.
+
+        It does once every waiting task has failed, because the tasks may then be at fault. It does not if a health
+        check has failed too, or if the outage is that of a proxy.
+        """
         if self.key.side == "proxy":  # no task can be the cause of its failure
             return False
         return not (self.has_untried_tasks or self.has_failed_check)
 
     @property
     def is_taking_turns(self) -> bool:
-        """Whether probes follow each other without growing pauses, because they use their own attempts.
+        """Whether the waiting tasks are tried one after the other, without growing pauses.
 
-        This never applies to a login, because many refused logins could lock the account.
+        That is so if failures count against their attempts (`spends_attempts`), but never for a login, because many
+        refused logins could lock the account.
         """
         return self.spends_attempts and not self.key.login
 
@@ -180,7 +188,11 @@ class Outages:
     # ---- what jobs report
 
     def _list_task_keys(self, task: LiveTask) -> list[ServerKey]:
-        """Return the keys that the task's next job needs. Empty if the task is not part of a backlog."""
+        """Return the keys of the servers and logins that the task's next job needs, if the task waits during outages.
+
+        Only a one-off task without targets does, if it has a solo run or is in a task batch. For any other task, and
+        for `[[steps]]` and replays, the list is empty.
+        """
         run = task.run
         # Steps have servers of their own, and a replay of dead letters does not read the source.
         if run is None or run.loaded is not None or run.request.kind == "letters":
@@ -201,7 +213,10 @@ class Outages:
             self.record_success(task, self._list_task_keys(task), shard.leased_at)
 
     def record_success(self, item: BacklogItem, keys: Iterable[ServerKey], leased_at: float) -> None:
-        """Record that jobs of the item have finished or committed. `leased_at` is when the last of them was leased."""
+        """Record that jobs of the item have finished or committed. This may end or narrow the keys' outages.
+
+        `leased_at` is when the last of the jobs was leased.
+        """
         for key in keys:
             self.history.record_success(key, leased_at)
             if not (self.closed or self.checks):  # the usual case, in which the workload is not needed
@@ -219,14 +234,21 @@ class Outages:
                 self._open_key(key)
 
     def _note_false_alarm(self, outage: Outage, leased_at: float) -> None:
-        """Make the key slower to close if an early probe has succeeded, unless a health check can do better."""
+        """Require more failures for the key's next outage, if this one has ended with one of its first probes.
+
+        This does not apply to a login, or to a source for which a health check can tell an outage from failing tasks.
+        """
         was_probe = leased_at > outage.closed_at
         has_checks = outage.key.side == "source" and can_repeat_request(outage.spec)
         if was_probe and not (outage.is_confirmed or outage.key.login or has_checks):
             self.history.record_false_alarm(outage.key, len(outage.streak.tasks))
 
     def record_failure(self, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
-        """Record the failure of a job. Returns the report to which the task's retry policy applies."""
+        """Record the failure of a job, which may begin an outage. Returns the report to which the retry policy applies.
+
+        If the task should wait for its server or login, that report is changed into a retryable one, which usually uses
+        up no attempt.
+        """
         keys = self._list_task_keys(task)
         if not keys:
             return report
@@ -284,7 +306,11 @@ class Outages:
         return _convert_to_wait(report, report.after or 0.0)
 
     def _is_sent_once(self, key: ServerKey, task: LiveTask) -> bool:
-        """Check whether the server may have acted on a failed request that the user does not want to be repeated."""
+        """Check whether the task's failed request must not be repeated, even in an outage.
+
+        That is so if the task allows only one attempt and the server may have acted on the request, which it has not if
+        the login or the proxy has failed.
+        """
         _, attempts = get_retry_policy(self._scheduler, task)
         return attempts == 1 and not key.login and key.side != "proxy"
 
@@ -331,7 +357,11 @@ class Outages:
         return any(len(group) and key in group.list_server_keys(group.pending) for group in groups)
 
     def _record_other_error(self, key: ServerKey, workload: Workload, leased_at: float, *, has_answered: bool) -> None:
-        """Record a failure that says nothing against this key. If it was a probe, the next one need not wait."""
+        """Record a job's failure that was not caused by this server or login being unavailable.
+
+        After `MIN_ANSWERS` such errors with `has_answered`, the server counts as up, which ends its `Streak` or its
+        outage. Until then, an outage lets its next probe start without a pause.
+        """
         outage = self._find_holding_outage(key, workload)
         streak = self.history.streaks.get(key) if outage is None else outage.streak
         if streak is None or (outage is not None and leased_at <= outage.closed_at):
@@ -364,7 +394,11 @@ class Outages:
             closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
 
     def _spare_untried_ids(self, outage: Outage) -> None:
-        """Let each task use its own attempts instead of failing untried, if the first ids may just be bad."""
+        """When an outage's time is up, release its tasks instead of failing them, if the server may not be down at all.
+
+        That is so if the error is a usual answer to an unknown id, the server is not known to have worked, and the
+        health check has found no request to repeat. Each task then uses its own attempts.
+        """
         key = outage.key
         if not may_be_bad_id(outage.report) or outage.has_failed_check or self.history.get_worked_ms(key):
             return
@@ -377,7 +411,10 @@ class Outages:
     # ---- health checks
 
     def _start_due_check(self, outage: Outage) -> None:
-        """Check the workload that has waited longest for its turn. One key has one check at a time."""
+        """Start the outage's health check if one is due, for the `Workload` that has gone longest without one.
+
+        Only sources are checked, and each key has one check at a time.
+        """
         key = outage.key
         has_asked_to_wait = bool(outage.report.after)
         if key.side != "source" or not outage.is_check_due or has_asked_to_wait or self.checks.is_running(key):
@@ -412,7 +449,7 @@ class Outages:
     # ---- closing and opening
 
     def _close_key(self, key: ServerKey, tenant: str, spec: TaskSpec, report: FailedReport) -> Outage:
-        """Close the key for all workloads. It may be closed for some already."""
+        """Begin an outage for all tasks of a server or login, or extend a partial one to all. Returns the outage."""
         now = self._scheduler.now
         streak = self.history.streaks.setdefault(key, Streak(now, now))
         outage = self.closed.get(key)
@@ -440,7 +477,7 @@ class Outages:
         self._return_to_backlog(self._queues.empty_queue(outage.queue))
 
     def _narrow_outage(self, outage: Outage) -> None:
-        """Let all workloads go on that have not failed, because the server works for one of them."""
+        """Make the outage partial: release each `Workload` in which no task has failed, as the server works for one."""
         if outage.is_partial:
             return
         outage.is_partial = True
@@ -449,7 +486,7 @@ class Outages:
         self._release_items(outage)
 
     def _release_workload(self, outage: Outage, workload: Workload, *, is_server_up: bool) -> None:
-        """Stop holding back a workload, because its tasks now use their own attempts."""
+        """Stop holding back a `Workload`, whose failures now use up attempts. The outage ends with the last one."""
         outage.workloads.pop(workload, None)
         outage.streak.tasks = {task: own for task, own in outage.streak.tasks.items() if own != workload}
         if not outage.workloads:
@@ -478,7 +515,7 @@ class Outages:
             backlog.report_change(item)
 
     def probe_at_once(self, outage: Outage) -> None:
-        """Start again with the shortest pauses, because a connection or a secret of the key has changed."""
+        """Try a waiting task at once and reset the backoff, because its connection or secret has changed."""
         self._restart_probes(outage)
         outage.failed_probes = 0  # the change may not have reached the node of the first probe
 
@@ -489,7 +526,10 @@ class Outages:
     # ---- holding tasks back
 
     def hold_item(self, item: BacklogItem) -> bool:
-        """Move the item's waiting tasks to the queues of their closed keys. Returns whether none is left to lease."""
+        """Move the item's waiting tasks to the queues of the outages that affect them.
+
+        Returns whether none of its tasks is left to lease.
+        """
         if self._queues.is_in_outage(item):
             return not item.queued  # otherwise it is a probe
         if isinstance(item, BulkGroup):
@@ -539,7 +579,7 @@ class Outages:
         return True
 
     def _sort_next_items(self) -> None:
-        """Go on with the pass over the backlog, or begin the next one if an outage waits for it."""
+        """Check the next backlog items, and hold back those that an outage affects. A new outage starts a new pass."""
         scheduler = self._scheduler
         if not self._unsorted and any(outage.sweep > self._sweeps for outage in self.closed.values()):
             self._sweeps += 1
@@ -584,7 +624,11 @@ class Outages:
                 self._start_probe(outage)
 
     def _is_deserted(self, outage: Outage) -> bool:
-        """Check that no task will come to an empty queue. They have ended, were paused or have another steward."""
+        """Check whether an outage with an empty queue can end, because no further task will come to wait for it.
+
+        That is so if a whole pass over the backlog has been made for it, and no probe is under way. Its tasks have then
+        ended, were paused or have another steward.
+        """
         last_whole_sweep = self._sweeps - 1 if self._unsorted else self._sweeps
         is_probing = outage.closure.probe is not None and outage.closure.is_closed(self._scheduler.now)
         return 0 < outage.sweep <= last_whole_sweep and not is_probing
@@ -617,12 +661,18 @@ class Outages:
             outage.closure.close("", MIN_BACKOFF, now)
 
     def compute_time_limit(self, outage: Outage) -> float:
-        """Return for how many seconds the key may stay closed. The next failed probe then fails the waiting tasks."""
+        """Return for how many seconds tasks wait in this outage. After that, the next failed probe fails them all.
+
+        It is `max_wait` if the server is known to have worked, and otherwise at most the time of one task's retries.
+        """
         has_worked = self.history.get_worked_ms(outage.key)
         return self.max_wait if has_worked else min(self.max_wait, outage.retry_seconds)
 
     def iter_abandoned_items(self) -> Iterator[tuple[BacklogItem, FailedReport]]:
-        """Yield the held items that must fail, each with its error. The caller removes them from the backlog."""
+        """Yield the items that must fail because their outage has lasted too long, each with its error.
+
+        The caller removes them from the backlog.
+        """
         for outage in [outage for outage in self.closed.values() if outage.is_abandoned]:
             report = replace(outage.report, error=f"gave up waiting, because {outage.cause}: {outage.report.error}")
             for item in outage.queue.list_held_items():
@@ -647,7 +697,7 @@ class Outages:
 
 
 def _queue_early_probe(outage: Outage, item: BacklogItem, workload: Workload) -> None:
-    """Let the first task of a workload probe without a pause, if the server may be failing for one endpoint only."""
+    """Let the first waiting task of a `Workload` be tried at once, if the server may fail for one endpoint only."""
     may_be_one_endpoint = outage.key.side == "source" and has_server_answered(outage.report)
     is_new = workload not in outage.workloads and workload not in outage.waiting_workloads
     has_asked_to_wait = bool(outage.report.after)

@@ -16,7 +16,7 @@ from state.facts import FIRST_RUN
 def build_initial_past(submission: SubmissionFacts, mesh_id: str, adopted_ms: int = 0) -> TaskPast:
     """Return the `TaskPast` of a task that has not run yet, which holds only its identity.
 
-    `adopted_ms` is the identity of the `collect copy --follow` that the task has taken over, if any.
+    If the task has taken over a `collect copy --follow`, `adopted_ms` is the creation time that identifies that copy.
     """
     created_ms = (adopted_ms or submission.created_ms, *submission.duplicate_created_ms)
     return TaskPast(created_ms, hash_request(mesh_id, submission.key))
@@ -103,6 +103,6 @@ def is_starting_over(task: LiveTask, generation: int) -> bool:
 
 
 def is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:
-    """Tell whether the user has accepted the sinks for the run, or for the run that it retries."""
+    """Tell whether the user has let the run, or the run that it retries, continue with the sinks as they are."""
     retried = (request for request in task.desired.requests if request.run == run.request.origin)
     return any(request.accept_sink for request in (run.request, *retried))

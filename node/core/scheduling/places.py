@@ -11,16 +11,23 @@ from node.core.protocol.jobs import Job, JobKind
 from node.spec.effective import decode_spec
 
 SHORT_KINDS = (JobKind.SOLO, JobKind.PUBLISH)
-"""The kinds of jobs that need credit for short jobs."""
+"""The kinds of jobs that count as short. A node limits them separately from all others; see `Places`."""
 MAX_JOBS_PER_PLACE = 8
 PLACE_BYTES = 512 << 10
-"""The bytes that the jobs which share a place may read together. Their rows take about ten times as much memory."""
+"""The bytes that the jobs which share one of a node's `Places` may read together.
+
+Their rows take about ten times as much memory.
+"""
 SIZE_DECAY = 0.95
 """The factor by which the remembered size of a large job shrinks with each later job."""
 
 
 class Places:
-    """Counts the short jobs of one executor, and the places that they occupy. `jobs` is the number of jobs."""
+    """Counts the short jobs (solo and publishing jobs) of one executor, and the places that they occupy.
+
+    A place is one unit of the node's `concurrency`. A job takes one, but several jobs with a `rate_key` may share it,
+    and a job that never ends takes none. `jobs` is the number of jobs.
+    """
 
     def __init__(self) -> None:
         self.jobs = 0
@@ -50,7 +57,10 @@ class Places:
             self._plain_jobs += count
 
     def record_size(self, job: Job, size: int, count: int = 1) -> None:
-        """Learn that jobs like this one have succeeded, and have read `size` bytes each."""
+        """Record that jobs like this one have read `size` bytes each, which decides how many may share a place.
+
+        Only jobs with a `rate_key` count.
+        """
         if _has_rate_key(job):
             self._job_bytes = max(size, self._job_bytes * SIZE_DECAY**count, PLACE_BYTES / MAX_JOBS_PER_PLACE)
 

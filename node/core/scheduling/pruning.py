@@ -37,9 +37,9 @@ Ordered = TypeVar("Ordered", int, str)
 
 
 def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
-    """Return the runs to prune, so that the last `keep` remain.
+    """Return the runs to prune, so that the last `keep` remain, or fewer if they exceed `MAX_KEPT_SHARDS`.
 
-    It returns none until there are a quarter more than `keep`, because each pruning writes the whole summary again.
+    It returns none until there are a quarter more than that, because each pruning writes the whole summary again.
     """
     runs = task.facts.runs
     if merge.fold_runs(task.facts, _add_shard_count, 0) > MAX_KEPT_SHARDS:
@@ -104,7 +104,7 @@ def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
 
 
 def find_late_unfinished_runs(task: TaskFacts) -> list[str]:
-    """Return the pruned runs that became known late, and whose end may still arrive."""
+    """Return the runs whose facts arrived only after they were pruned, and still show them as running."""
     late = []
     for name, run in task.runs.list_unsettled():
         fact = merge.pick_run_fact(run.facts)
@@ -155,7 +155,10 @@ def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordere
 
 
 def _count_old_runs(old_runs: TaskFacts) -> PrunedRunsSummary:
-    """Count the old runs. Both sides of a partition run the same schedule, so only the side with more runs counts."""
+    """Return a summary with the states and totals of these runs, added to those of an earlier summary.
+
+    Both sides of a network partition run the same schedule, so of several summaries only the one with most runs counts.
+    """
     base = merge.pick_largest_summary(old_runs) or PrunedRunsSummary()
     states = Counter(base.states)
     totals = base.totals

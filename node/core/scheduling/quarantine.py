@@ -22,13 +22,13 @@ MAX_CRASHES = 3
 
 
 def get_inherited_crashes(task: LiveTask) -> int:
-    """Return the crash count with which a new run starts."""
+    """Return the count of worker hangs and crashes with which a new run starts: the last run's if it failed, or 0."""
     last = merge.find_run_fact(task.facts, task.facts.runs.newest)
     return last.crashes if last is not None and last.state == "failed" else 0
 
 
 def reset_crashes_on_progress(run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-    """Reset the count if a job that has lost its worker before has now made progress."""
+    """Reset the run's count of hangs and crashes, if a job whose worker had died has now made progress."""
     advanced = report.position is not None and report.position != shard.position
     if shard.code == WORKER_DIED and (advanced or report.state in ("done", "planned")):
         run.crashes = 0
@@ -36,7 +36,10 @@ def reset_crashes_on_progress(run: LiveRun, shard: LiveShard, report: JobReport)
 
 
 def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: LiveShard) -> bool:
-    """Count a hang or crash of this shard. Returns True if the task is quarantined for it."""
+    """Count that this shard has hung or crashed its worker. Returns True if the task is quarantined (paused) for it.
+
+    At `MAX_CRASHES`, this queues the command that pauses the task, and resets the counts of crashes and attempts.
+    """
     if task.desired.quarantine:  # the report was already on its way
         return True
     run.crashes = run.crashes + 1

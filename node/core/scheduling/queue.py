@@ -43,7 +43,7 @@ class BacklogItem(KeyedItem, Protocol):
     """Work that waits to be leased. An item is queued once; pushing it again changes nothing.
 
     Attributes:
-        is_short: Whether it needs a node's credit for short jobs, as opposed to long ones.
+        is_short: Whether its next job is a solo job or publishes a run. Nodes limit such jobs separately; see `Credit`.
         is_urgent: Whether it goes before the others of its tenant, even beyond the tenant's limit.
         is_unplaceable: Whether no node could run it at the last attempt.
         leased_count: How many of its jobs are leased now.
@@ -74,8 +74,8 @@ def _get_priority_level(item: BacklogItem) -> int:
 class _Lane:
     """A fair queue for either the short items or the long items of the backlog.
 
-    The two kinds take different places on a node, so each is shared out separately. `queues` maps tenant and level to
-    items, ordered by deadline and arrival. Empty queues are removed.
+    A node limits the two kinds separately (see `Credit`), so each is shared out by itself. `queues` maps tenant and
+    priority level to items, ordered by deadline and arrival. Empty queues are removed.
     """
 
     def __init__(self) -> None:
@@ -99,7 +99,7 @@ class _Lane:
             del self.queues[item.tenant]
 
     def peek_next_item(self, get_capacity: Callable[[str], int]) -> BacklogItem | None:
-        """Return the first item of the tenant that is furthest behind, among the tenants that may start a job."""
+        """Return the first item of the tenant furthest behind its fair share, among those that may start a job."""
         ready = [tenant for tenant, levels in self.queues.items() if URGENT_LEVEL in levels or get_capacity(tenant) > 0]
         if not ready:
             return None
@@ -115,7 +115,9 @@ class _Lane:
 
 
 class Backlog:
-    """The items with work that can be leased. Items that no node can take now are parked until `unpark_items`.
+    """A steward's queue of the items with work that can be leased.
+
+    Items that no node can take now are *parked*: set aside until `unpark_items`.
 
     Attributes:
         weights: Maps a tenant to its share, which is 1 by default.
@@ -185,7 +187,7 @@ class Backlog:
                 self.track_leases(item)
 
     def track_leases(self, item: BacklogItem) -> None:
-        """Count the item's leased jobs against the limit of its tenant, and the share of its flow."""
+        """Count the item's leased jobs against the limit of its tenant, and against its share in `Flows`."""
         self.newly_leased[item] = None
         self.report_change(item)
         if item.tenant in self._served:
@@ -280,13 +282,16 @@ class Backlog:
         self.rate_queues.remove_item(item)
 
     def spend_admissions(self, item: BacklogItem, jobs: int) -> None:
-        """Send the item back to the queue of its `rate_key` if these jobs have used its last admission."""
+        """Deduct these leased jobs from the number that the item's `RateQueue` has admitted, if it has one.
+
+        When none is left, the item is no longer `queued`, and its other jobs wait in that queue again.
+        """
         if self.rate_queues.spend_admissions(item, jobs):
             self._remove_from_lane(item)
             item.queued = False
 
     def charge_tenant(self, item: BacklogItem, units: int) -> None:
-        """Advance the tenant's clock by the number of jobs that the item was given."""
+        """Count `units` leased jobs of the item against its tenant's fair share, and against its limit."""
         tenant = item.tenant
         self._lanes[self._positions[id(item)][1]].advance_clock(tenant, units / self.weights.get(tenant, 1.0))
         self.track_leases(item)
@@ -341,7 +346,10 @@ class OutcomeKey(NamedTuple):
 
 
 class BulkGroup:
-    """Tasks of one shape and priority, queued as one `BacklogItem`.
+    """Simple one-off tasks of one submission, shape and priority, queued as one `BacklogItem` to keep them cheap.
+
+    These *bulk tasks* have no facts of their own, and their successes are stored together as `Outcomes`. A task that
+    needs more, for example after a failure, leaves the group and becomes a `LiveTask`.
 
     Attributes:
         spec: The spec of one of the tasks. The others differ only in the plain options of their source.
@@ -446,7 +454,7 @@ class BulkGroup:
             bits.update(sizes)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
-        """Queue the tasks of a lost node again. Returns their number."""
+        """Queue the tasks again that were leased to a node which has died, left or restarted. Returns their number."""
         lost = [index for index, lease in self.leased.items() if lease.node == node]
         for index in lost:
             del self.leased[index]
@@ -454,7 +462,7 @@ class BulkGroup:
         return len(lost)
 
     def find_lost_leases(self, node: NodeId, before: float, reported: set[int]) -> list[int]:
-        """Return the tasks that were leased to the node before `before`, and that it does not have."""
+        """Return the tasks that were leased to the node before `before`, but that it has not `reported` as running."""
         return [
             index
             for index, lease in self.leased.items()
@@ -476,7 +484,7 @@ class BulkGroup:
         return BitMap(itertools.chain.from_iterable(self.outcomes.values()))
 
     def take_outcomes(self, at_ms: int) -> Outcomes | None:
-        """Return the fact for the successes since the last call, if there are any."""
+        """Return the fact for the successes since the last call, and forget them. None if there are none."""
         if not self.outcomes:
             return None
         groups = [_build_outcome_group(key, sizes, at_ms) for key, sizes in self.outcomes.items()]

@@ -15,7 +15,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 from collect_node.schema.spec import Limits
 
 MAX_DEMAND = 500
-"""The most admissions that a steward asks for at once."""
+"""The most admissions (permissions to lease one job) that a steward asks for at once for a `rate_key`."""
 YIELDING_PRIORITY = -1
 """The priority of an item that lets all others of its key go first; see `KeyedItem.is_yielding`."""
 
@@ -26,7 +26,7 @@ class RateKey(NamedTuple):
 
 
 class Demand(NamedTuple):
-    """The next jobs of a key: their priority, their number, and the `limits.rate` of the first."""
+    """The jobs that wait next for a `rate_key`: their priority, their number, and the `limits.rate` of the first."""
 
     priority: int
     jobs: int
@@ -40,7 +40,7 @@ class KeyedItem(Protocol):
         admission_limits: Its limits if its next job needs an admission of their `rate_key`, and otherwise None.
         pending_count: How many of its jobs wait to be leased.
         recurring: Whether a schedule or another task starts its runs.
-        is_yielding: Whether it goes after all others, because its requests keep closing the key.
+        is_yielding: Whether it goes after all others, because its requests keep hitting the server's rate limit.
 
     """
 
@@ -78,8 +78,10 @@ def _choose_line(item: KeyedItem) -> _Line:
 class RateQueue(Generic[Item]):
     """The backlog items that wait for one `rate_key`, or for one server that is down.
 
+    An item is *held* until it gets *admissions*, each of which allows one of its jobs to be leased.
+
     Attributes:
-        admitted: Item -> its unspent admissions. These items are in the lanes of the backlog.
+        admitted: Item -> its unspent admissions. These items are queued in the backlog.
         spare: Admissions that no item has needed yet.
         reason: What its tasks wait for, for users. Empty in an outage; see `node.core.outage_view`.
         probed_at: Maps a task batch to the time at which one of its tasks last probed the closed key.
@@ -115,7 +117,10 @@ class RateQueue(Generic[Item]):
         return item in self._line_of and self._line_of[item] != _choose_line(item)
 
     def find_demand(self) -> Demand | None:
-        """Return what to ask the coordinator for. None while admitted jobs that go first still wait for a place."""
+        """Return the jobs for which to ask the node that coordinates the `rate_key`.
+
+        Returns None if no item is held, or while admitted jobs of at least the same priority still wait for a node.
+        """
         if not self._lines:
             return None
         line = self._pick_line()
@@ -137,7 +142,7 @@ class RateQueue(Generic[Item]):
         items.move_to_end(item, last=not first)
 
     def remove_item(self, item: Item) -> None:
-        """Remove a held or admitted item. Its unspent admissions become spare."""
+        """Remove a held or admitted item. The admissions that it has not used go to `spare`, for other items."""
         self.spare += self.admitted.pop(item, 0)
         line = self._line_of.pop(item, None)
         if line is None:
@@ -173,7 +178,7 @@ class RateQueues(Generic[Item]):
     """The rate queues of all keys of one steward.
 
     Args:
-        enqueue: Puts an admitted item into its lane of the backlog.
+        enqueue: Queues an item in the backlog, once its rate queue has admitted it.
 
     Attributes:
         on_demand: Is called when `RateQueue.find_demand` of a key may have changed. While it is None, nothing is held
@@ -205,7 +210,10 @@ class RateQueues(Generic[Item]):
         return item in self._queue_of and self._queue_of[item].key is None
 
     def hold_item(self, item: Item) -> bool:
-        """Take an item that is in no lane, if it needs an admission. Returns whether it does."""
+        """Put an item that is not queued in the backlog into the queue of its `rate_key`, if it must wait for that key.
+
+        Returns whether the item is in a rate queue now, which may also be the queue of an outage.
+        """
         limits = item.admission_limits if self.on_demand else None
         key = RateKey(item.tenant, limits.rate_key) if limits and limits.rate_key else None
         held_by = self._queue_of.get(item)
@@ -222,13 +230,13 @@ class RateQueues(Generic[Item]):
         return True
 
     def add_to_queue(self, item: Item, queue: RateQueue[Item]) -> None:
-        """Hold back an item that is in no lane and in no other queue."""
+        """Hold an item back in this queue. It must be neither queued in the backlog nor in another rate queue."""
         self._queue_of[item] = queue
         queue.hold_item(item)
         self._advance_queue(queue)
 
     def admit_one_job(self, item: Item) -> None:
-        """Give a held item one admission, out of its turn."""
+        """Let one job of a held item be leased, ahead of the other items of its queue."""
         queue = self._queue_of[item]
         queue.remove_item(item)
         queue.admitted[item] = 1
@@ -250,9 +258,9 @@ class RateQueues(Generic[Item]):
             self._advance_queue(queue)
 
     def add_admissions(self, key: RateKey, count: int, obstacle: str = "") -> None:
-        """Apply an answer of the key's coordinator.
+        """Let `count` more jobs of a `rate_key` be leased, as the node that coordinates the key has allowed.
 
-        `obstacle` says why it admits nothing, and is appended to the reason that users see.
+        `obstacle` says why that node allows none, and is appended to the reason that users see.
         """
         queue = self.queues.get(key)
         if queue is not None:
@@ -266,7 +274,10 @@ class RateQueues(Generic[Item]):
         return count if queue is None else min(count, queue.admitted[item])
 
     def spend_admissions(self, item: Item, count: int) -> bool:
-        """Record that jobs were leased. Returns whether the item is held back again, and so must leave its lane."""
+        """Record that `count` admitted jobs of the item were leased.
+
+        Returns whether it has no admitted job left. The caller must then take it out of the backlog's queue.
+        """
         queue = self._queue_of.get(item)
         if queue is None:
             return False
@@ -283,9 +294,9 @@ class RateQueues(Generic[Item]):
         return True
 
     def drop_empty_queues(self) -> None:
-        """Remove the queues that have no items. Call it after the parked items have been queued again.
+        """Remove the queues that have no items. Call it at the end of `Backlog.unpark_items`.
 
-        These items then reuse the spare admissions of their queues, which would otherwise be wasted.
+        The items that come back there can then still use the `spare` admissions of their queues.
         """
         self.queues = {key: queue for key, queue in self.queues.items() if not queue.is_empty}
 

@@ -18,11 +18,12 @@ class RunReadiness:
         """Tasks whose next run waits until this node knows what the run must start from."""
 
     def find_startable_run(self, task: LiveTask) -> RunRequest | None:
-        """Return the run that can start now, or None.
+        """Return the run that can start now, or None. A task that has to wait is noted for `update_slot_leases`.
 
-        A run starts from the cursor or the coverage that all earlier runs have left. So this node must first have
-        caught up with the other replicas. A deferred run needs that too: another steward may have done it meanwhile.
-        A task that pauses starts only on the side of a partition that has the majority.
+        A run starts from the cursor or the ranges that all earlier runs have left, so this node must first have caught
+        up with the other replicas. A run that has waited for its start time or a task batch needs that too: another
+        steward may have done it meanwhile. A task with `on_partition = "pause"` also needs the majority lease of its
+        slot.
         """
         request = self._scheduler.find_next_run(task)
         if request is not None and not self._is_caught_up_for_task(task):
@@ -48,15 +49,17 @@ class RunReadiness:
         return not task.needs_quorum or self._can_start_in_slot(task.id.slot)
 
     def _can_start_in_slot(self, slot: int) -> bool:
-        """Check whether this node holds the slot's lease, and all lost executors must have stopped
-        their jobs by now.
+        """Check whether tasks with `on_partition = "pause"` may run in the slot.
+
+        This node must hold the slot's majority lease, and the time that it has granted to executors which are now
+        unreachable must be over, so that their jobs have stopped.
         """
         now = self._scheduler.now
         live = self._scheduler.ownership.get_live_nodes()
         return self._slot_leases.get_time_left(slot, now) > 0 and self._slot_leases.have_grants_expired(slot, live, now)
 
     def update_slot_leases(self) -> None:
-        """Update which slot leases this node wants.
+        """Update which slots' majority leases this node wants, and wake the waiting tasks that may be able to start.
 
         It wants the lease of each slot in which a task with `on_partition = "pause"` runs, or is about to run.
         """

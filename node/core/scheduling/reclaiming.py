@@ -93,10 +93,10 @@ class LeaseReclaimer:
             self._scheduler.backlog.push(task)
 
     def query_silent_executors(self) -> None:
-        """Ask for a report where a lost message could hold up work. Call it at each tick.
+        """Ask executors that have not reported lately for their jobs and free capacity. Call it at each tick.
 
         In a large mesh, an executor without news reports to this steward only every few minutes. It cannot know that a
-        lease has not reached it, or that its last credit has not reached this steward.
+        lease has not reached it, or that its last report has not arrived, so a dropped message could hold up work.
         """
         scheduler = self._scheduler
         if scheduler.now < self._next_query_at:
@@ -146,12 +146,11 @@ class LeaseReclaimer:
         self.reconcile_jobs(node, keys)
 
     def reconcile_jobs(self, node: NodeId, keys: list[JobKey]) -> None:
-        """Compare the jobs that an executor still has with this steward's leases. Old leases that are missing were
-        lost, so their jobs are leased again.
+        """Compare the jobs that an executor still has with this steward's leases, and repair the differences.
 
-        It may also have jobs that are not leased to it any more, because it was unreachable for a while. Such a job
-        must stop, or be leased to it again. Otherwise it keeps running while its task is paused, uses capacity, and may
-        undo the work of another node.
+        A job that was leased over `LOST_AFTER` seconds ago and is missing is queued again. A job that runs there
+        without a lease, because the executor was unreachable for a while, is stopped or leased to it again. Otherwise
+        it would keep running while its task is paused, use capacity, and might undo the work of another node.
         """
         before = self._scheduler.now - LOST_AFTER
         held_keys = set(keys)
@@ -209,7 +208,10 @@ class LeaseReclaimer:
         return False
 
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
-        """Check whether the node's job for a bulk task is leased to that node, or is unleased and may run."""
+        """Check whether the node may continue its job for a task of a `BulkGroup`.
+
+        It may if the task is leased to it, or is leased to no node and is neither finished, paused nor cancelled.
+        """
         if (group := self._scheduler.find_bulk_group(task_id)) is not None:
             return group.leased[task_id.task_index].node == node
         submission = self._scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)

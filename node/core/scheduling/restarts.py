@@ -18,7 +18,7 @@ from state.facts import RESTARTED
 from state.merge import RunRequest
 
 MAX_RESTARTS = 3
-"""The number of times that a run starts again before it fails."""
+"""The number of times that a run starts again after losing its source's snapshot, before it fails."""
 _INFIX = "-again"
 
 
@@ -40,12 +40,18 @@ def count_restarts(run: str) -> int:
 
 
 def collect_fingerprints(run: RunFacts) -> set[str]:
-    """Return the definitions under which stewards have worked on a run. Only a network partition leads to several."""
+    """Return the hashes of the task definitions (spec and generation) with which stewards have worked on a run.
+
+    Only a network partition leads to several.
+    """
     return {fact.fingerprint for fact in run.facts.values() if fact.error_code != RESTARTED or fact.totals.written}
 
 
 def should_restart_run(run: LiveRun) -> bool:
-    """Check whether a run that has failed starts again. It must not if a sink would append a table twice."""
+    """Check whether a failed run should be replaced by a new one, because it has lost the snapshot of its source.
+
+    It is not after `MAX_RESTARTS`, or if it has already appended a whole table, which the new run would append again.
+    """
     is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in run.list_failed_shards())
     published = run.stream_runs.list_published_streams() if is_lost and run.stream_runs else ()
     appended = any(stream.mode == "full" and sink.mode == "append" for stream in published for sink in stream.sinks)

@@ -76,7 +76,7 @@ from state.ledger import CHUNK_BYTES
 MAX_CLEARED_PER_FACT = 10_000
 """The most ids of cleared dead letters in one fact, which then has about 200 KB."""
 MAX_REPEATS = 3
-"""How often a run repeats shards that a sink has lost, before it fails."""
+"""How often a run repeats finished shards whose rows a sink no longer has, before it fails."""
 MAX_COUNTED_CAUSES = 50
 """Causes of failed attempts that are told apart for one tenant. A plugin may invent any number of codes."""
 PROGRESS_INTERVAL = 1.0
@@ -179,7 +179,10 @@ class ResultRecorder:
     # ---- reports
 
     def handle_report(self, sender: NodeId, report: JobReport) -> None:
-        """Record one report. The sender gets a confirmation of a final report in any case."""
+        """Apply an executor's report to its shard and run. A report that is outdated or for another steward is ignored.
+
+        The caller, `Steward.handle_reports`, confirms a final report in any case.
+        """
         task_id = parse_task_id(report.key.task)
         if task_id is None or task_id.slot not in self.scheduler.owned_slots:
             return
@@ -215,9 +218,9 @@ class ResultRecorder:
         return self.scheduler.get_node_name(find_failed_node(fault, run.effective.spec, sender, shard.sink_nodes))
 
     def _reject_plan_of_bad_host(self, task: LiveTask, shard: LiveShard, report: PlannedReport) -> JobReport:
-        """Turn a plan into a failure if a stream has failed in it that another node may be able to plan.
+        """Return a failure in place of the plan, if a stream has failed in it that another node may be able to plan.
 
-        The plan of the last node or attempt is accepted, so that the other streams still run.
+        If no other node or attempt is left, the plan is returned, so that the other streams still run.
         """
         stream = next((plan for plan in report.stream_plans if plan.fault and plan.fault.may_be_local), None)
         if stream is None or stream.fault is None:
@@ -252,7 +255,10 @@ class ResultRecorder:
                 self.handle_report(sender, success.build_report(key))
 
     def _can_record_in_bulk(self, group: BulkGroup, counts: JobCounts) -> bool:
-        """Check whether a bulk outcome is enough for a plain success with these counts."""
+        """Check whether a task's success with these counts may be stored in its group's `Outcomes`, without a run fact.
+
+        It may not if the task has a name and has reported fields or table names.
+        """
         if not (counts.fields or counts.names):
             return True
         # A named task is likely to run again, and its forecasts need a full record of the first run.
@@ -265,10 +271,10 @@ class ResultRecorder:
         self._bulk_dirty.setdefault((group.slot, group.submission), self.scheduler.now)
 
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
-        """Record the report of a task in a bulk group.
+        """Record the report of a task in a `BulkGroup`.
 
-        If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
-        task, which then gets the report. Progress is such a report, because only long jobs send it.
+        A plain success is added to the group's outcomes. Any other report goes to `single_reports`, and the steward
+        then makes the task a `LiveTask`. That includes progress, which only jobs that take a while send.
         """
         counts = report.counts
         if is_plain_success(report) and self._can_record_in_bulk(group, counts):
@@ -385,7 +391,10 @@ class ResultRecorder:
             run.letter_count += len(letters)
 
     def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
+        """Mark the dead letters that a finished replay has stored as cleared, and store any new ones that it reports.
+
+        The cleared ones stay listed until the run is published.
+        """
         originals = list_pending_letters(run.request, task.facts, split_shard_key(shard.key)[0])
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
         # A replay has a single commit, so such an attempt reads nothing. Any one target may have no rows.
@@ -441,7 +450,10 @@ class ResultRecorder:
         self._planned.append(task)
 
     def finish_published_plan(self, task: LiveTask, run: LiveRun) -> None:
-        """End a run that its plan has published already. Call it when the run has its shards."""
+        """End a run whose planning job has already copied its only shard and published it. Other runs are left alone.
+
+        Call it when the plan is durable and the run has its shards.
+        """
         report = run.published_plan
         run.published_plan = None
         if report is None or run.phase != "shards" or list(run.shards) != [report.plans[0].key]:
@@ -468,8 +480,9 @@ class ResultRecorder:
         self._planned = []
 
     def await_own_plan(self, task: LiveTask, run: LiveRun, facts: RunFacts) -> None:
-        """Wait until this node's own plan is on disk. It may not be yet if the node gave the run away and got it back
-        without a restart in between.
+        """Put the run into the phase "wait" if this node has written its plan, and that may not be on disk yet.
+
+        This happens if the node handed the slot over and got it back without a restart in between.
         """
         replicator = self.scheduler.replicator
         if replicator.writer in facts.plans and run.phase == "shards" and replicator.has_pending_writes:
@@ -616,7 +629,11 @@ class ResultRecorder:
             self.scheduler.schedule_wakeup(task, self.scheduler.now)
 
     def finish_run_if_complete(self, task: LiveTask) -> None:
-        """End a run that has no job left. Its last steward may have been lost after the end of the last shard."""
+        """End the task's run if all its shards have ended and nothing is left to publish.
+
+        A new steward needs this too: the previous one may have died between the end of the last shard and that of the
+        run.
+        """
         run = task.run
         if run is None or run.phase != "shards" or run.shards.open_count:
             return
@@ -693,11 +710,11 @@ class ResultRecorder:
         self.scheduler.emit_notice(task, state, run=run.name, error=error or None, fault=fact.fault, **changes)
 
     def _copy_inherited_facts(self, task: LiveTask, run: LiveRun) -> None:
-        """Write the plan and the ended shards of other stewards again, because this one has published the run or a
-        stream of it.
+        """Write the run's plan and ended shards again under this node's name, if other stewards have recorded them.
 
-        Beyond a partition, another steward may end the run as unpublished and prune it. Its summary then replaces those
-        facts without keeping their source state, streams or covered ranges; see `state.summaries`.
+        Call it when this steward has published the run or one of its streams. Across a network partition, another
+        steward may end the run as unpublished and prune it. Its summary would then replace the original facts without
+        keeping their source state, streams or covered ranges; see `state.summaries`.
         """
         facts = task.facts.runs.get(run.name)
         writer = self.scheduler.writer
@@ -717,7 +734,11 @@ class ResultRecorder:
         self._record_ended_shards(task, run)
 
     def _finish_load(self, task: LiveTask, run: LiveRun, state: str) -> None:
-        """Record the end of the shards. If the load has succeeded, the task's cursor moves, whatever the steps do."""
+        """Record the end of a run's shards, before any `[[steps]]` run.
+
+        If the run is succeeded or partial, this also sets its new cursor, whatever the steps do later, and clears the
+        dead letters that it has made obsolete.
+        """
         cursor = None
         good = state in GOOD_STATES
         if good and run.effective.spec.incremental is not None and run.stream_runs is None:
@@ -782,7 +803,10 @@ class ResultRecorder:
                     self._record_progress(task, task.run)
 
     def _record_progress(self, task: LiveTask, run: LiveRun) -> None:
-        """Record as many shards as fit into a fact, leased ones first. The sinks know the others' positions."""
+        """Record the progress of as many open shards as fit into one fact, leased ones first.
+
+        Leaving the others out is safe, because a job continues from the checkpoint in its sink.
+        """
         shards = run.shards.list_begun_shards()
         if run.step.error:
             shards = [run.step, *shards]
@@ -800,7 +824,10 @@ class ResultRecorder:
             run.unrecorded_ends = []
 
     def expedite_outcome(self, key: TaskKey) -> bool:
-        """Check whether the task has a bulk success that is not written yet. If so, the next `flush` writes it."""
+        """Check whether the task has a success in a `BulkGroup` that is not written yet.
+
+        If so, the next `flush` writes it.
+        """
         waits = any(key[2] in group.collect_unrecorded_indices() for group in self.scheduler.bulk.get(key[:2], ()))
         if waits:
             self._bulk_dirty[key[:2]] = -math.inf
@@ -837,7 +864,11 @@ class ResultRecorder:
 
 
 def _shows_speed(report: JobReport) -> bool:
-    """Check whether a report says how fast its node is. A wrong password, bad data or a rate limit moves nothing."""
+    """Check whether a report says how fast its node is, and so should influence where later shards run.
+
+    A finished job does, and so does a retryable failure, unless it is due to a rate limit or may lie with the host. A
+    final error, such as a wrong password or bad data, would occur on any node.
+    """
     if report.state != "failed":
         return report.state == "done"
     is_throttled = report.give_up_after is not None or report.code == "http-429"

@@ -41,7 +41,7 @@ MAX_OUTAGE_BACKOFF = 6
 """During an outage, the delay stops growing after this attempt: by default at 32 seconds."""
 MIN_YIELD_SECONDS = 60.0
 YIELD_FACTOR = 10
-"""A task whose requests keep closing its `rate_key` lets others go first for this many times its `Retry-After`."""
+"""A task that keeps hitting a rate limit lets the others of its `rate_key` go first for this many `Retry-After`s."""
 
 
 def is_outage(code: str) -> bool:
@@ -56,10 +56,10 @@ def get_retry_policy(scheduler: SchedulerState, task: LiveTask) -> tuple[Retry, 
 
 
 def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now: float) -> None:
-    """Count a failure due to a rate limit. From the second on, the other tasks of the `rate_key` go first.
+    """Count a failure due to a rate limit. From the second on, the other tasks of the `rate_key` go first for a while.
 
-    The task's own account may be over its quota. It would then close the key whenever that has just opened. Call this
-    after `FailedAttempt.count`.
+    The task's own account may be over its quota, and each of its attempts would then block the key for all tasks again.
+    Progress resets the count. Call this after `FailedAttempt.count`.
     """
     has_advanced = shard.stuck_since == now
     if has_advanced:
@@ -109,7 +109,11 @@ class FailedAttempt:
         return self._has_untried_node and has_attempt
 
     def count(self) -> None:
-        """Count the failure against the shard's attempts. An outage that is retried without end uses up none."""
+        """Count the failure against the shard's attempts.
+
+        None is used up by a source that only asks to wait, by an outage that is retried without end, or by the trial of
+        a host that had failed before.
+        """
         if self._is_failed_probe:
             return
         is_wait = self._is_endless or self._report.give_up_after is not None

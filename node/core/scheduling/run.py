@@ -50,7 +50,7 @@ class LiveRun:
     request: RunRequest
     name: str
     effective: EffectiveSpec
-    """The definition with which the run began. It never changes."""
+    """The task's spec and generation as they were when the run began. They never change."""
     fingerprint: str
     generation: int
     token: Token
@@ -95,7 +95,7 @@ class LiveRun:
     """How often this steward has repeated shards that a sink had lost."""
     sink_generation: int | None = None
     published_plan: PlannedReport | None = None
-    """The report of a plan that has published the run, until that plan is durable."""
+    """The report of a planning job that has also copied and published the run. It is kept until the plan is durable."""
     schema: Any = None
     """The types that the plan has inferred."""
     only_stream: StreamPlan | None = None
@@ -172,8 +172,10 @@ class LiveRun:
         return self.stream_runs is not None and shard.key == make_publish_key(split_shard_key(shard.key)[0])
 
     def advance_phase(self, ended: LiveShard | None = None) -> None:
-        """Move on to publishing when every shard has ended. All must have succeeded. In a run over ranges, it is enough
-        that all shards of one part have. Each of several streams is published on its own.
+        """Move on to publishing if every shard has succeeded, and `explain_publish_blocker` finds no obstacle.
+
+        In a run over ranges, it is enough that all shards have ended and those of one part have succeeded. In a run of
+        several streams, each is published on its own; `ended` is the shard that has just ended, or None to check all.
         """
         if self.stream_runs is not None:
             closed = self.stream_runs.advance_streams(ended) if self.phase == "shards" else ()
@@ -191,9 +193,10 @@ class LiveRun:
             self.step = LiveShard(PlannedShard("publish"), "publish", attempt=attempt)
 
     def repeat_shards(self, lost: Collection[str]) -> None:
-        """Go back from publishing, and run these finished shards again from what the sinks still have.
+        """Go back from publishing, and run the finished shards in `lost` again, because a sink lacks their rows.
 
-        The ledger keeps their ends. A steward that takes over therefore publishes, and finds the loss again.
+        The ledger still shows them as finished. A steward that takes over therefore tries to publish, and finds the
+        loss again.
         """
         before = self.shards
         self.shards = ShardSet(shard.plan for shard in self.shards.values())
@@ -263,7 +266,7 @@ class LiveRun:
         return shards
 
     def find_retried_shard(self) -> LiveShard | None:
-        """Return a shard or the step if its last attempt has failed, and no later one has made progress."""
+        """Return an open shard, or `step`, whose last attempt has failed, if no later one has made progress."""
         for shard in (*self.shards.list_begun_shards(), self.step):
             if shard.error and shard.state in OPEN_STATES and not shard.has_recovered:
                 return shard
@@ -282,8 +285,9 @@ class LiveRun:
         return self.shards.get(key.shard)
 
     def record_new_fields(self, fields: Fields) -> Fields:
-        """Return the fields that no shard has reported before. Only these are stored, as thousands of shards repeat
-        them.
+        """Remember these fields, and return those that no shard of the run has reported before.
+
+        Only the new ones are stored, because thousands of shards report the same fields.
         """
         new: Fields = {}
         for stream, names in fields.items():
@@ -294,11 +298,10 @@ class LiveRun:
         return new
 
     def can_cancel(self, now: float, *, is_in_task_batch: bool) -> bool:
-        """Check whether a cancelled run can end as cancelled now.
+        """Check whether a cancelled run can end as cancelled now. The first call sets `cancelled_since`.
 
-        A run that may have been published cannot, because the next run would collect its records again. So the
-        steward waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT`
-        seconds.
+        A run that may have been published cannot, because the next run would collect its records again. So the steward
+        waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT` seconds.
 
         A task in a task batch waits for the last report of each job. So the task batch counts the rows of a commit that
         was under way, and does not finish before it.
@@ -358,7 +361,7 @@ class LiveRun:
         return next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), "")
 
     def find_fault(self) -> Fault | None:
-        """Return the fault that belongs to `error`."""
+        """Return the `Fault` of the run's error, from `step`, a failed shard or a stream's plan; or None."""
         plans = self.stream_runs.plans.values() if self.stream_runs else ()
         faults = [job.fault for job in (self.step, *self.list_failed_shards())] + [plan.fault for plan in plans]
         return next(filter(None, faults), None)

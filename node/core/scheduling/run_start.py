@@ -80,7 +80,7 @@ SHARDS_PER_NODE = 4
 
 
 def find_run_definition(task: LiveTask, run: str) -> EffectiveSpec:
-    """Return the definition with which the run began, or the current one if the ledger does not know the run."""
+    """Return the spec and generation with which the run began, or the current ones if the ledger lacks the run."""
     facts = task.facts.runs.get(run)
     fact = merge.pick_run_fact(facts.facts) if facts is not None else None
     return task.effective if fact is None else task.effective.restore_for_run(fact)
@@ -91,8 +91,8 @@ def create_run(
 ) -> LiveRun:
     """Create a new run. `sharded` says whether the source splits its runs into shards.
 
-    A run over a range is always planned, because the plan says what the run covers. The plan of a dead-letter replay
-    is fixed.
+    A run over a range gets a planning job even if the source does not, because the plan records which parts the run
+    covers. A replay of dead letters gets its plan here, without a job.
     """
     spec = definition.spec
     replay = request.kind == "letters"
@@ -189,7 +189,11 @@ def _has_records(_name: str, run: RunFacts) -> bool:
 
 
 def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> None:
-    """Set what a new run starts from: the cursor, the gaps, or the run that it retries."""
+    """Set what a new run starts from: the cursor, the ranges that are not collected yet, or the run that it continues.
+
+    A run with nothing to read moves on to its `[[steps]]` or to publishing. For a run that continues another, and for a
+    replay of several streams, this also queues the fact of its plan.
+    """
     spec = run.effective.spec
     if run.request.kind == "letters":
         if run.stream_runs is not None:  # later runs must know that the sinks of these streams have this run
@@ -233,9 +237,10 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
 
 
 def _find_finished_load(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
-    """Return the finished load if the run can begin directly with the task's `[[steps]]`, or else None.
+    """Return the `FinishedLoad` if the run has no rows to copy and can begin with the task's `[[steps]]`, or else None.
 
-    A task of steps alone always can. A retry can if only the steps have failed, unless the task has started over since.
+    A task that has only steps always can. A retry can if only the steps have failed, unless the task has started over
+    since.
     """
     if run.effective.spec.steps and run.effective.spec.has_only_steps:
         return FinishedLoad(run.name, "succeeded", 0)
@@ -299,7 +304,11 @@ def _has_plan_for_one_stream(run: RunFacts) -> bool:
 
 
 def _can_continue_streams(task: LiveTask, run: LiveRun, last: str) -> bool:
-    """Check whether `last` is a run of several streams that was cancelled by name, and whose plan also serves `run`."""
+    """Check whether `run` can continue `last`, a run of several streams, with its plan.
+
+    The user must have cancelled that run alone, not the whole task. All its streams must have been planned, the task
+    must be unchanged, and `run` must refresh no stream.
+    """
     facts = task.facts.runs[last]
     fact = merge.pick_run_fact(facts.facts)
     plan = merge.pick_plan(facts)
@@ -397,7 +406,10 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
 
 
 def find_cursor(task: LiveTask, generation: int) -> object:
-    """Return the highest cursor that a run of this generation has left, or the last if there is no cursor field."""
+    """Return the highest cursor that a run of this generation has left, or the last if there is no cursor field.
+
+    A cursor that the user has set counts too, and replaces those of the runs before it.
+    """
     given = task.desired.cursor if generation == task.desired.generation else None
     step = _pick_last_cursor if task.effective.spec.incremental is None else _pick_highest_cursor
     cursor: object = merge.fold_carried_state(task.facts, step, None, generation, task.desired.cursor_revision)
@@ -421,7 +433,10 @@ def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[obje
 
 
 def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str, is_command: bool) -> Job:
-    """Build the job for a shard that is leased now. `nodes` is the number of live nodes."""
+    """Build the job for a shard that is leased now.
+
+    `nodes` is the number of live nodes, or of eligible nodes for a task with targets.
+    """
     # The run is published, and only the task's steps remain.
     if run.loaded is not None:
         return _build_steps_job(task, run, run.loaded)
@@ -457,7 +472,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
 
 
 def _build_retry_hints(task: LiveTask, run: LiveRun) -> dict[str, Any]:
-    """Return the `Job.hints` that tell a retry what is already published.
+    """Return the `Job.hints` that tell a retry what the failed runs have published, so that it can skip that.
 
     It needs them if it cannot continue the failed run, for example after an edit.
     """
@@ -493,7 +508,10 @@ def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
 
 
 def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
-    """Add to a job what a task with targets needs. Each shard plans and publishes its own targets."""
+    """Return the job with the fields for a task with targets, such as the targets to collect, refresh or reload.
+
+    Every shard gets them, because each plans and publishes its own targets.
+    """
     requests = [request for request in task.desired.requests if request.run <= run.name]
     refreshes = [request for request in requests if request.refreshes_targets]
     reloads = [request for request in requests if request.reloads_targets]
@@ -517,7 +535,7 @@ def _encode_live_spec(task: LiveTask, run: LiveRun) -> bytes:
 
 
 def collect_stream_resets(task: LiveTask) -> dict[str, int]:
-    """Return the revision at which the user has last refreshed each name or pattern."""
+    """Map each stream name or pattern that the user has refreshed to the task's revision at its last refresh."""
     return {pattern: request.revision for request in task.desired.requests for pattern in request.streams}
 
 
@@ -574,7 +592,8 @@ def _select_stream(fields: Fields, name: str) -> Fields:
 def _may_have_records(state: StreamState | None) -> bool:
     """Check whether the sinks may hold records of a stream from earlier runs.
 
-    The state of a stream that is starting over does not say what its earlier generations have published.
+    A stream that is starting over counts as having some, because its state does not say what its earlier generations
+    have published.
     """
     if state is None:
         return False
@@ -687,7 +706,10 @@ def _build_replay(task: LiveTask, run: LiveRun) -> Replay:
 
 
 def iter_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
-    """Yield the ids and positions of the runs of a task that has a single shard, the newest first."""
+    """Yield the ids and positions of the runs of a task that has a single shard, the newest first.
+
+    The last pair is "" and the task's cursor, unless a run turns out to have a plan, which ends the iteration.
+    """
     if task.run is not None and "0" in task.run.shards:
         yield task.run.name, task.run.shards["0"].position
     for name in task.iter_load_names():
@@ -730,7 +752,10 @@ def _find_run_names(task: LiveTask, earlier: BoundNames | None) -> BoundNames | 
 
 
 def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | None:
-    """Return the final positions of the last published run, as `CollectRequest` describes them."""
+    """Return the final position of each shard in the last published run, for `CollectRequest.replaced_positions`.
+
+    Returns `{}` if that run was pruned, and None if there is no such run or the task does not need the positions.
+    """
     mode = run.effective.spec.mode
     has_streams = has_separate_streams(task.facts)
     was_edited = bool(task.desired.spec_revision)
@@ -800,8 +825,9 @@ def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
 
 
 def _count_committed_letters(run: LiveRun) -> int:
-    """Count the dead letters that the checkpoints include. The ledger may have more; the next attempt finds and
-    counts those again.
+    """Count the run's dead letters whose rows lie before the checkpoints of its shards.
+
+    The ledger may have more, but the next attempt reads their rows again and counts them itself.
     """
     return run.letter_count and min(run.letter_count, run.shards.sum_totals().dead)
 

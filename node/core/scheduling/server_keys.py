@@ -70,7 +70,7 @@ class ServerKey(NamedTuple):
 
     @property
     def task_side(self) -> str:
-        """The side of the task that needs this key, as a `Fault` names it."""
+        """The side of the task that uses this server, as in `Fault.side`. A proxy belongs to the "source"."""
         return "source" if self.side == "proxy" else self.side
 
     def belongs_to(self, tenant: str) -> bool:
@@ -85,7 +85,10 @@ _decode_source = msgspec.json.Decoder(_SourceOnly).decode
 
 
 def derive_server_keys(tenant: str, spec: TaskSpec) -> list[ServerKey]:
-    """Return the keys of a task, in the order in which a small task needs them. Several sinks count as one server."""
+    """Return a key for each server and login of a task, in the order of their use: proxy, source, sink.
+
+    Several sinks count as one server.
+    """
     keys = []
     if proxy := get_proxy_name(spec.source):
         keys.append(ServerKey(_hash_names(tenant), "proxy", _hash_names(proxy)))
@@ -152,7 +155,10 @@ def classify_failure(report: FailedReport) -> ServerError | None:
 
 
 def may_be_bad_id(report: FailedReport) -> bool:
-    """Check for an error with which many servers answer one unknown or private id. A function's 5xx counts too."""
+    """Check whether an error may only mean that one requested id is unknown or private, and not an outage.
+
+    Many servers answer such an id with 500 or 403. Any 5xx in the exception of a Python function counts too.
+    """
     return report.code in ("http-500", "http-403") or bool(_SERVER_ERROR.search(report.error))
 
 

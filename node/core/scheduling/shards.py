@@ -232,7 +232,7 @@ class ShardSet(dict[str, LiveShard]):
         return next((shard for shard in self._by_state["pending"].values() if shard.retry_at <= now), None)
 
     def lease_next(self, shard: LiveShard) -> None:
-        """Let a shard that was held back be leased, before all others."""
+        """Make a shard that was held back leasable, and move it to the front of the pending shards."""
         shard.retry_at = 0.0
         if shard.state == "pending":
             self._by_state["pending"].move_to_end(shard.key, last=False)

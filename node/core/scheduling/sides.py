@@ -78,7 +78,10 @@ def _derive_step_side(
 def remove_placement(
     side: TaskRequirements, needs: TaskRequirements, nodes: Mapping[NodeId, NodeInfo]
 ) -> TaskRequirements:
-    """Return what one side of a task would need without a placement, which also limits the choice of its folders."""
+    """Return what a task's source or sink (`side`) would need from a node if it had no placement.
+
+    Its folders are chosen again, because a placement also limits those.
+    """
     roots = {name: choose_folder(name, needs, PlacementSpec(), nodes) for name in side.roots}
     return replace(side, placement=None, roots=roots)
 
@@ -86,10 +89,10 @@ def remove_placement(
 def choose_folder(
     root: str, needs: TaskRequirements, placement: PlacementSpec, nodes: Mapping[NodeId, NodeInfo]
 ) -> str:
-    """Return the fingerprint of the folder that a root means for one side. All jobs must see the same folder.
+    """Return the fingerprint of the folder that a root means for a source or a sink, so that all jobs use the same one.
 
-    That is the folder of the task's home. A side that is placed elsewhere gets the folder of the nodes
-    there, if they all have the same.
+    That is normally the folder of the task's `Home`. A source or sink that is placed on other nodes gets their folder
+    if they all have the same, and otherwise `NO_FOLDER`.
     """
     submitted = needs.roots.get(root)
     if submitted and not (needs.has_placed_sides and placement != PlacementSpec()):

@@ -48,7 +48,7 @@ class SchedulerState:
     """
 
     is_command = False
-    """Whether this is the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
+    """Whether this is the private node of a command such as `collect copy`. It selects the `run_policy`."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
@@ -124,7 +124,7 @@ class SchedulerState:
         """Returns a number that this writer has not used yet. It makes the key of an immutable fact unique."""
 
     def iter_backlog_items(self) -> Iterator[BacklogItem]:
-        """Iterate over all live tasks and bulk groups."""
+        """Iterate over every `LiveTask` and `BulkGroup` of this steward, whether it is queued or not."""
         return chain(self.tasks.values(), *self.bulk.values())
 
     def is_stewarded(self, item: BacklogItem) -> bool:
@@ -148,18 +148,18 @@ class SchedulerState:
             self.replicator.ensure_ledger(slot).clear_spec_cache()
 
     def has_work(self, slot: int) -> bool:
-        """Check whether any task of the slot is live."""
+        """Check whether this steward holds any task of the slot, as a `LiveTask` or in a `BulkGroup`."""
         return any(
             (slot, name) in self.bulk or any((slot, name, index) in self.tasks for index in submission.tasks)
             for name, submission in self.replicator.ensure_ledger(slot).submissions.items()
         )
 
     def collect_live_indices(self, slot: int, submission: str) -> BitMap:
-        """Return the tasks of a submission that are live tasks here, and so in no bulk group."""
+        """Return the indices of a submission's tasks that have a `LiveTask` here, and so are in no `BulkGroup`."""
         return BitMap(key[2] for key in self.tasks.list_slot_keys(slot) if key[1] == submission)
 
     def collect_unsettled_indices(self, slot: int, submission: str) -> BitMap:
-        """Return the bulk tasks of a submission that have a lease, or whose success has yet to be written."""
+        """Return the tasks in a submission's `BulkGroup`s that have a lease, or whose success has yet to be written."""
         unsettled = BitMap()
         for group in self.bulk.get((slot, submission), ()):
             unsettled.update(group.leased, group.collect_unrecorded_indices())
@@ -198,11 +198,11 @@ class SchedulerState:
         return request
 
     def can_run_in_region(self, task: LiveTask) -> bool:
-        """Check whether the task may run in this region.
+        """Check whether the task may run in this node's region.
 
-        It may in its home region. If that region is dead it may run elsewhere, unless it is pinned. A task with
-        `on_partition = "pause"` waits until the home region has no voters left, because this node cannot tell a dead
-        region from an unreachable one.
+        It may if that is its home region. A steward in another region has taken over from a dead home region, and may
+        run the task unless `placement.region` names another. A task with `on_partition = "pause"` also waits until the
+        home region has no voters left, because this node cannot tell a dead region from an unreachable one.
         """
         if task.id.region == self.region:
             return True
@@ -211,7 +211,10 @@ class SchedulerState:
         return not task.needs_quorum or self.is_region_empty(task.id.slot)
 
     def ensure_claim(self, slot: int) -> Token:
-        """Return the token of this node's claim to the slot. The claim is written when it is first needed."""
+        """Return the token under which this node leases the slot's jobs.
+
+        On first use, this queues the fact by which the node claims to be the slot's steward, unless the ledger has it.
+        """
         token = self.owned_slots[slot]
         if token is None:
             claim = self.replicator.ensure_ledger(slot).get_claim()
@@ -226,7 +229,7 @@ class SchedulerState:
         return token
 
     def is_claim_superseded(self, slot: int) -> bool:
-        """Check whether another claim to the slot is larger than this node's."""
+        """Check whether the ledger has a claim to steward the slot with a larger token than this node's."""
         own_token = self.owned_slots[slot]
         return own_token is not None and own_token < self.replicator.ensure_ledger(slot).get_claim()
 
@@ -308,7 +311,7 @@ class SchedulerState:
     def emit_bulk_notice(
         self, slot: int, name: str, ended: BitMap, state: str, *, fault: Fault | None = None, **data: object
     ) -> None:
-        """Report that these bulk tasks of a submission have ended: a few one by one, many in one event.
+        """Report that these tasks of a submission's `BulkGroup`s have ended: a few one by one, many in one event.
 
         That event has their `indices` as a bitmap, which `expand_task_ids` turns into ids only if somebody listens.
         """

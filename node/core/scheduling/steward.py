@@ -58,7 +58,7 @@ from state.summaries import is_run_pruned
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter: more CPU if much work waits."""
 UNPARK_DELAY_PER_ITEM = 0.0001
-"""Seconds per parked item until parked work is tried again, once another node has reported that it has room.
+"""Seconds per parked item (work that no node could take) until these are tried again, once a node reports room.
 
 The attempts then take about a fifth of the steward's time.
 """
@@ -71,19 +71,20 @@ all slots are checked when the members change, and otherwise only those that hav
 SWEEP_INTERVAL = 300.0
 """Seconds between two checks of all slots, as a safety net. One takes about 10 ms if all slots have tasks."""
 MAX_ADOPTED_PER_TICK = 5000
-"""Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
-answer nothing for seconds, and lose its slots as a result.
+"""The most tasks that a steward queues in `BulkGroup`s per tick when it takes over slots, which takes about 20 ms.
+
+A node that queued a million at once would answer nothing for seconds, and lose its slots as a result.
 """
 LIVE_TASK_COST = 20
-"""The cost of taking up a submission or a live task, measured in bulk tasks; see `MAX_ADOPTED_PER_TICK`."""
+"""The number of tasks as which each submission and each new `LiveTask` counts towards `MAX_ADOPTED_PER_TICK`."""
 MAX_WOKEN_PER_TICK = 25
 """Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule."""
 RUNS_PER_WOKEN_TASK = 10
-"""The number of kept runs whose first reading costs about as much as advancing one woken task."""
+"""When a task's stored runs are first read, this many of them count as one task towards `MAX_WOKEN_PER_TICK`."""
 MAX_ABANDONED_PER_TICK = 25
 """Items that fail in one tick because an outage has lasted too long. More would hold up the node."""
 TENANT_WAKEUP_STEP = 0.0002
-"""Seconds between the live tasks that learn of their tenant's pause or resume. All at once could block the node."""
+"""Seconds between the wakeups of a tenant's tasks after its pause or resume. All at once could block the node."""
 
 
 class Steward:
@@ -261,7 +262,10 @@ class Steward:
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(keys)))
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
-        """Record the successes of a bundle on another node. Parked work may wait for the capacity that it has now."""
+        """Record and confirm the successes of a bundle on another node.
+
+        That node has room again, so the work that no node could take is retried sooner.
+        """
         if is_single_submission([key.task for key in success.keys]):
             self.results.handle_bundle_success(sender, success)
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(success.keys)))
@@ -353,7 +357,7 @@ class Steward:
                 return
 
     def _fail_bulk_tasks(self, group: BulkGroup, report: FailedReport, budget: int) -> int:
-        """Fail waiting tasks of the group. Returns how much of the budget that has used."""
+        """Fail the waiting tasks of the group with this error. Returns how many items that counts as in `budget`."""
         # A task that is alone may have a name, and the tasks that run after it need a full record of its run.
         if group.pending_count > 1:
             self.results.counters.runs[group.tenant, "failed"] += group.pending_count
@@ -375,12 +379,15 @@ class Steward:
             self.results.fail_waiting_task(task, report)
 
     def _find_resume_time(self) -> int:
-        """Return when the last long gap between two ticks ended. A suspend or a jump of the clock does miss runs."""
+        """Return when the last long gap between two ticks ended, as after a suspend or a jump of the clock.
+
+        The scheduled times in such a gap count as missed, unlike those that pass while the steward is only busy.
+        """
         wall_ms = self.scheduler.wall_ms
         return wall_ms if wall_ms - self._ticked_ms > MISSED_AFTER_MS else self._resumed_ms
 
     def _advance_woken_tasks(self) -> None:
-        """Advance the next woken tasks, as far as the allowance of this tick goes."""
+        """Advance the next tasks whose wakeup time has come, up to `MAX_WOKEN_PER_TICK` in each tick."""
         scheduler = self.scheduler
         while scheduler.woken and self._wake_budget > 0:
             task = scheduler.woken.popleft()
@@ -429,7 +436,7 @@ class Steward:
         self._dirty_slots = set()
         for slot in sorted(slots):
             self._recheck_slot(slot)
-        self._adopt_next_groups()
+        self._adopt_next_submissions()
 
         dirty_submissions = self._dirty_submissions
         self._dirty_submissions = set()
@@ -492,10 +499,10 @@ class Steward:
         self._adopted_ms[slot] = self.scheduler.wall_ms
         self.handovers.candidates.add(slot)
         self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).submissions, reverse=True)
-        self._adopt_next_groups()
+        self._adopt_next_submissions()
 
-    def _adopt_next_groups(self) -> None:
-        """Take up submissions of new slots, as far as the allowance of this tick goes."""
+    def _adopt_next_submissions(self) -> None:
+        """Begin to schedule the next submissions of newly taken slots, up to `MAX_ADOPTED_PER_TICK`."""
         while self._unadopted and self._adopt_budget > 0:
             slot, names = next(iter(self._unadopted.items()))
             if not names:
@@ -550,7 +557,7 @@ class Steward:
     # ---- tasks
 
     def _adopt_submission(self, slot: int, name: str) -> None:
-        """Take up the unfinished tasks of a submission, once the submission is durable here."""
+        """Begin to schedule the unfinished tasks of a submission, once the submission is durable here."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         submission = ledger.submissions[name]
         for group in self.scheduler.bulk.get((slot, name), ()):
@@ -574,7 +581,7 @@ class Steward:
         self.scheduler.trim_spec_cache(slot)
 
     def _adopt_submit_part(self, slot: int, name: str, start: int, by_shape: dict[bytes, list[int]]) -> None:
-        """Add the tasks of one `SubmitPart` that have not begun to `by_shape`. Tasks with facts become live tasks."""
+        """Add the tasks of one `SubmitPart` that have not begun to `by_shape`. One with facts becomes a `LiveTask`."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
@@ -594,7 +601,7 @@ class Steward:
                 by_shape.setdefault(shape, []).append(index)
 
     def _queue_similar_tasks(self, slot: int, name: str, indices: list[int]) -> None:
-        """Queue tasks of one shape and priority as a bulk group, or else make each a live task."""
+        """Queue tasks of one shape and priority as a `BulkGroup` if they are simple enough, or each as a `LiveTask`."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         spec = decode_spec(ledger.get_spec(name, indices[0]))
         if not can_queue_in_bulk(spec) or self._sharded(str(spec.source["plugin"])):
@@ -609,7 +616,7 @@ class Steward:
         self.scheduler.backlog.push(group)
 
     def _refresh_task(self, key: TaskKey) -> None:
-        """Update the live task after its commands or other facts have changed."""
+        """Create or update the `LiveTask` after the task's commands or other facts have changed, and advance it."""
         slot, name, index = key
         submission = self.scheduler.replicator.ensure_ledger(slot).submissions[name]
         if index not in submission.present:
@@ -662,7 +669,10 @@ class Steward:
         return task
 
     def _advance_task(self, task: LiveTask) -> None:
-        """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased."""
+        """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased.
+
+        A task that does not recur and has no run left is removed from `scheduler.tasks`.
+        """
         if task.id not in self.scheduler.tasks:
             return
         self.scheduler.backlog.report_change(task)
@@ -725,7 +735,7 @@ class Steward:
             self.scheduler.schedule_wakeup(task, retry_at)
 
     def _drop_if_ended(self, task: LiveTask, run: LiveRun) -> bool:
-        """Drop the run if it has ended under another steward. Returns whether it has."""
+        """If the run has ended under another steward, revoke its leases and forget it. Returns whether it has."""
         if not task.has_run_ended(run.name):
             return False
         self.reclaimer.revoke_leases(task, drain=False)
@@ -751,7 +761,7 @@ class Steward:
             run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
 
     def _restart_run_if_needed(self, task: LiveTask, run: LiveRun, reason: str = "") -> None:
-        """Have a successor take the place of the run, if there is a `reason` or it cannot keep its definition."""
+        """Replace the run by a new one with the task's current spec, if `reason` or `explain_restart` says why."""
         if not (task.desired.revision or task.submission.conflicting_submits):
             return  # the task has only ever had one definition
         reason = reason or explain_restart(task, run, self._captures_changes)

@@ -40,7 +40,7 @@ def _add_states(earlier: dict[str, StreamState], newer: Sequence[StreamState]) -
 
 
 def apply_given_cursors(states: dict[str, StreamState], desired: merge.DesiredState) -> dict[str, StreamState]:
-    """Apply the cursors that the user has set to the states of the streams.
+    """Put the cursors that the user has set into `states`, and return that same dict.
 
     Each counts as a reload from that cursor, until a run leaves a new one.
     """

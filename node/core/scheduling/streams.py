@@ -88,7 +88,9 @@ class RunStreams:
         return functools.reduce(Totals.add, (shard.totals for shard in self._readers[stream]), Totals())
 
     def advance_streams(self, ended: LiveShard | None) -> list[LiveShard]:
-        """Release the streams that can be published now. Returns the shards that have ended without a job.
+        """Make the shards leasable that can now read or publish their streams.
+
+        Returns the shards that this call has ended without a job, such as the publishing shard of a failed stream.
 
         Args:
             ended: The shard that has just ended. None: look at all streams.
@@ -121,7 +123,11 @@ class RunStreams:
                 yield _close_shard(self._ready.popleft(), "cancelled", "")
 
     def _iter_publishable(self) -> Iterator[LiveShard]:
-        """Yield the ready shards that wait neither for the other streams to be read nor for their group's leader."""
+        """Yield the publishing shards of the streams that have been read, unless they must still wait.
+
+        In a run that may start again, a stream waits until all are read, unless another needs it in order to be read.
+        In a group that is published together, the others wait for the first stream.
+        """
         publishes_all = not (self._may_restart and self._reading)
         awaited = set() if publishes_all else {name for parents in self._held.values() for name in parents}
         for shard in self._ready:
@@ -165,7 +171,10 @@ class RunStreams:
             self._ready.append(publish)
 
     def _release_waiting_streams(self, *, publishes: bool) -> None:
-        """Release the streams that no longer wait for others. `publishes` says whether publishing is allowed yet."""
+        """Let the streams be read or published that no longer wait for others because of foreign keys.
+
+        `publishes` says whether the run has enough records to publish anything yet.
+        """
 
         def holds_back(name: str) -> bool:
             if publishes:
@@ -186,7 +195,10 @@ class RunStreams:
                 self._release_group(group)
 
     def _find_group(self, first: str) -> set[str]:
-        """Find the deferred streams that are connected to this one."""
+        """Among the streams that cannot be published alone, find those that foreign keys connect with this one.
+
+        The result includes this stream.
+        """
         group = {first}
         queue = [first]
         while queue:
@@ -204,7 +216,10 @@ class RunStreams:
         self._ready += [self._shards[make_publish_key(name)] for name in ordered]
 
     def list_related_shards(self, shard: LiveShard) -> list[LiveShard]:
-        """Return the publishing shards of the other streams of a group, if `shard` publishes its leader."""
+        """If `shard` publishes the first stream of a group that is published together, return the others' open shards.
+
+        These are their publishing shards. For any other shard, the list is empty.
+        """
         name = split_shard_key(shard.key)[0]
         leader, *others = self._groups.get(name, [name])
         if shard.key != make_publish_key(name) or name != leader:
@@ -212,7 +227,10 @@ class RunStreams:
         return [self._shards[make_publish_key(other)] for other in others if self._is_open(other)]
 
     def defer_publish(self, publish: LiveShard) -> bool:
-        """Publish a stream again, together with the streams that refer to it. Returns False if that cannot help."""
+        """After a stream could not be published alone, hold it back to publish it with the streams that refer to it.
+
+        Returns False if that cannot help, because no foreign key ties it to other streams, or it was tried with them.
+        """
         name = split_shard_key(publish.key)[0]
         is_related = self._children[name] or any(map(self._is_open, self.plans[name].after))
         if not is_related or name in self._groups:

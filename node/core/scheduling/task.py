@@ -95,7 +95,10 @@ class TaskBatchWait(NamedTuple):
 
 @dataclass(slots=True, eq=False, repr=False)
 class LiveTask:
-    """A task in the memory of its steward; a `BacklogItem`."""
+    """A task with its spec, its user's requests and its open run, as an object in memory; a `BacklogItem`.
+
+    A steward keeps one, a *live task*, for each task that it still has to act on and does not queue in a `BulkGroup`.
+    """
 
     held_until_ms = 0
     """Always 0, because a live task is queued only after its run has started; see `awaits_start_time`."""
@@ -139,7 +142,7 @@ class LiveTask:
 
     @property
     def is_short(self) -> bool:
-        """Whether the next job needs credit for short jobs: it is a solo job, or it publishes."""
+        """Whether the next job is a solo job or publishes the run. Nodes limit such jobs separately; see `Credit`."""
         return self.run is not None and (self.run.solo or self.run.phase == "publish") and self.run.loaded is None
 
     @property
@@ -162,9 +165,9 @@ class LiveTask:
 
     @property
     def admission_limits(self) -> Limits | None:
-        """The task's limits if its next job must be admitted by their `rate_key`, and otherwise None.
+        """The task's limits if its next job must wait in the `RateQueue` of their `rate_key`, and otherwise None.
 
-        Only solo jobs are held back. A task that never ends is not, because it takes no place from others.
+        Only solo jobs wait there. A task that never ends does not, because its job takes none of a node's `Places`.
         """
         limits = self.effective.limits
         if not limits.rate_key or self.effective.is_continuous:
@@ -207,7 +210,11 @@ class LiveTask:
         return last.host_failures if last else ()
 
     def list_shown_host_failures(self, wall_ms: int) -> list[HostFailure]:
-        """List the failures to tell users of. Only a later run notices a repair, so without one they expire."""
+        """List the failures on hosts that users are told of.
+
+        Only a later run notices that a host is repaired. So unless the task has recurring runs that end, a failure is
+        shown only for `HOST_FAILURE_SHOWN_MS`.
+        """
         failures = self.host_failures
         if failures and self.recurring and not self.effective.is_continuous:
             return list(failures)
@@ -216,8 +223,8 @@ class LiveTask:
     def get_node_speeds(self, shard: LiveShard) -> NodeSpeeds | None:
         """Return the measured speeds of the nodes, or None if speed does not decide where the shard runs.
 
-        It decides only for a recurring task, and a solo job or a shard with an affinity. Files and tables need all
-        CPUs.
+        Speed decides only in a recurring task, and there only for a solo job or a shard with an affinity. Other shards,
+        such as the parts of files and tables, are spread over all nodes, because they need all CPUs.
         """
         if not self.effective.starts_itself or self.run is None or not (self.run.solo or shard.plan.affinity):
             return None
@@ -228,7 +235,7 @@ class LiveTask:
     def delay_ms(self) -> int:
         """The milliseconds by which `spread` delays a scheduled run.
 
-        The delay may change between runs, because a run is named after its scheduled time.
+        It is safe for the delay to change, because a run is named after its scheduled time, not after its start.
         """
         spec = self.effective.spec
         if not spec.spread:
@@ -322,11 +329,14 @@ class LiveTask:
         return (name for name in reversed(self.facts.runs) if name not in replays)
 
     def find_last_load(self) -> RunFact | None:
-        """Return the last run over the source. A replay of dead letters does not make up for what it has missed."""
+        """Return the last ended run that has read the source, or None. A replay of dead letters does not count."""
         return next(self.iter_recent_loads(), None)
 
     def find_target_totals(self) -> TargetTotals | None:
-        """Return the totals of all targets. A run that was cut short has counted only some of them."""
+        """Return the task's targets counted by state, from the last run whose shards have all succeeded, or None.
+
+        Other runs have counted only some of the targets. For a task that never ends, the open run is used.
+        """
         if self.run is not None and self.effective.is_continuous:
             return self.run.shards.sum_totals().targets
         whole = (load.totals.targets for load in self.iter_recent_loads() if load.shards.keys() == {"succeeded"})
@@ -340,7 +350,10 @@ class LiveTask:
 
     @property
     def is_streaming(self) -> bool:
-        """Whether a run that never ends is reading. It cannot succeed, so this is what clears an earlier failure."""
+        """Whether the task has a run that never ends, and that run is reading.
+
+        Such a run cannot succeed, so this is the sign that an earlier failure is over.
+        """
         if self.run is None or not self.effective.is_continuous:
             return False
         return any(shard.reached is not None for shard in self.run.shards.list_begun_shards())
@@ -362,8 +375,9 @@ class LiveTask:
         return not all(map(self._is_end_recorded, self.ended_runs))
 
     def has_bulk_outcome(self, run: str) -> bool:
-        """Check whether the run has a bulk outcome. If so it has ended, even if another steward's fact says
-        "running".
+        """Check whether this is the first run, and it has ended in a `BulkGroup`, which stores no fact for each run.
+
+        If so, it has ended even if another steward's fact says "running".
         """
         return run == FIRST_RUN and self.id.task_index in self.submission.done
 
@@ -434,11 +448,11 @@ class LiveTask:
         return begun
 
     def is_awaiting_command(self, request: RunRequest) -> bool:
-        """Check whether a run that was begun elsewhere waits until this node receives the user's command for it.
+        """Check whether a run that another steward began must wait until this node receives the user's command for it.
 
-        The run and the command have different authors, so they arrive in any order. Later runs wait too. If the disks
-        that held the command were lost, the user must cancel the run. A scheduled task takes the run over at once, to
-        keep its schedule.
+        The run's fact and the command are written by different nodes, so they arrive in any order. Later runs wait too.
+        If the disks that held the command were lost, the user must cancel the run. A recurring task does not wait, so
+        that it keeps its schedule.
         """
         if request.kind != "schedule" or self.recurring:
             return False
@@ -473,16 +487,19 @@ class LiveTask:
         return wait if is_current else None
 
     def _can_defer_run(self, request: RunRequest) -> bool:
-        """Check whether the run reads the source and has not begun. A cancelled one starts only to record its end."""
+        """Check whether the run may be held back for the task's start time or its `after_batch`.
+
+        It may if it reads the source and has not begun. A cancelled run may not, as it starts only to record its end.
+        """
         if request.kind == "letters" or self.is_cancelled(request):
             return False
         return self.run is None and self._get_run_state(request.run) is None
 
     def _derive_run_id(self, ms: int) -> str:
-        """Return the id of the run for this instant. Run ids sort by age, and summaries rely on that.
+        """Return the id of the run for this scheduled time, which is normally that time as text.
 
-        If a clock was ahead, a run has a later instant in its id. The new id then begins with that instant, or with
-        the second after it.
+        Run ids must sort by age, because pruning relies on that. If a clock was ahead, an existing id has a later time.
+        The new id then begins with that time, or with the second after it, and ends with the scheduled time.
         """
         name = format_run_instant(ms)
         last = self.facts.runs.newest
@@ -746,7 +763,10 @@ def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str)
 
 
 def derive_step_requirements(spec: TaskSpec, home: Home) -> TaskRequirements:
-    """Return what a node must have to run the steps. Programs need the task's folders only if a sink writes there."""
+    """Return what a node must have to run the task's `[[steps]]`.
+
+    Steps that only run programs need the task's folders only if a sink writes there, or if the task has no source.
+    """
     needs = derive_requirements(spec, home.roots, home.node)
     if spec.has_only_steps:
         return needs

@@ -31,9 +31,9 @@ MIN_SHARD_SECONDS = 1.0
 """Node speeds are ignored until a shard of the task takes this long, because another node would gain too little."""
 MIN_PROBE_GAP = 4
 MAX_PROBE_GAP = 40
-"""The range for the number of shards between two trials of another node.
+"""The least and the most shards after which a node that was slow, or is not measured yet, gets one as a trial.
 
-A node that was five times slower waits five times as long.
+Within this range, a node that was five times slower waits five times as long.
 """
 
 

@@ -4,6 +4,9 @@
 - `answers`: the output: an action, its reason, and the generation in which the run writes
 - `decide`: `decide_start`, the only function that derives the answer from the inputs
 
+In this package, a *job* is whatever writes the table run after run: a task, one of its targets, or a *command*, which
+is a repeated call of `collect copy`.
+
 The inputs arrive at two times. `SinkInputs` are gathered in one place for commands, tasks and targets, by
 `node.execution.pipeline.sink_inputs`. `PlanInputs` come from the place where the job keeps its past:
 

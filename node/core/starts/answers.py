@@ -1,4 +1,4 @@
-"""The answers of `decide_start`. Each caller words the reasons itself, because the remedies differ."""
+"""The answers of `decide_start`. Each caller writes its own message for a reason, as the remedies differ."""
 
 import enum
 from dataclasses import dataclass
@@ -66,8 +66,10 @@ class TableStart:
     """How a run begins in one table.
 
     Attributes:
-        generation: The generation in which the run writes. Only a plan chooses it, and a refusal has none.
-        acceptance: Set if the open sink contradicts the job's past, and `--accept-sink` would let the run go on.
+        generation: The generation in which the run writes. It is 0 for a refusal or a rollback, and in an answer to
+            `SinkInputs`.
+        acceptance: What `--accept-sink` would do to the rows, if the run is refused because the sink contradicts the
+            earlier runs. None if that option would not help.
 
     """
 

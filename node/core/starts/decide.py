@@ -28,7 +28,10 @@ from node.core.starts.inputs import (
 
 
 def decide_start(inputs: PlanInputs | SinkInputs) -> TableStart:
-    """Decide how a run begins in one table. Each run asks when it is planned, and again with its sink open."""
+    """Decide how a run begins in one table: whether it resumes, continues, reloads, starts over or is refused.
+
+    It is called with `PlanInputs` when the run is planned, and with `SinkInputs` once the sink is open.
+    """
     if isinstance(inputs, SinkInputs):
         return _decide_with_sink(inputs)
     return _decide_plan(inputs)
@@ -40,7 +43,7 @@ def decide_start(inputs: PlanInputs | SinkInputs) -> TableStart:
 def _decide_plan(inputs: PlanInputs) -> TableStart:
     """Decide where the run begins to read, and in which generation it writes.
 
-    Only a command has inspected its sink by now, so `content` is None for a task or a target.
+    Only `collect copy` has inspected its sink by now, so `inputs.content` is None for a task or a target.
     """
     intent = inputs.intent
     past = inputs.past
@@ -74,7 +77,11 @@ def _decide_plan(inputs: PlanInputs) -> TableStart:
 
 
 def _find_other_writer(inputs: PlanInputs) -> StartReason | None:
-    """Return why the rows are not this job's to replace, even by a refresh or an edit; None if they are."""
+    """Return the reason to refuse a run because another writer owns the table's rows, or None.
+
+    That writer is a later version of the task or command, or another one with the same name. A full refresh does not
+    lift the refusal: the user must accept the sink in the first case, and name a write mode in the second.
+    """
     if inputs.is_ahead and not inputs.intent.accepts_sink:
         return StartReason.SINK_AHEAD
     if inputs.owner is Owner.NAMESAKE and not inputs.intent.states_mode:
@@ -83,7 +90,11 @@ def _find_other_writer(inputs: PlanInputs) -> StartReason | None:
 
 
 def _find_refusal(inputs: PlanInputs) -> StartReason | None:
-    """Return why the run can neither keep the rows of the table nor replace them unasked; None if it can go on."""
+    """Return the reason to refuse a run that is not a full refresh, or None if it can go on.
+
+    Such a run could not safely add to the table's rows, for example because the source has changed its key, and it must
+    not replace them unless the user asks for that.
+    """
     intent = inputs.intent
     reloads = intent.request is Request.RELOAD
     source = inputs.past.source if inputs.past else SourceState.SAME
@@ -190,7 +201,11 @@ def _start_over(inputs: PlanInputs, reason: StartReason) -> TableStart:
 
 
 def _start_without_loss(inputs: PlanInputs, content: TableContent, reason: StartReason) -> TableStart:
-    """Start over just above the published rows. Two calls that overlap thus share a generation, and one bookmark."""
+    """Return a start that begins a new generation, for a table that has no rows worth keeping.
+
+    Unlike `_start_over`, it counts from the published generation, and joins a newer one that has begun. Two overlapping
+    calls of `collect copy` thus share a generation, and one bookmark.
+    """
     above_published = 0 if content.published_generation is None else content.published_generation + 1
     generation = max(above_published, inputs.generation, inputs.intent.min_generation)
     return TableStart(StartAction.START_OVER, reason, generation)
@@ -259,7 +274,10 @@ def _find_gap(inputs: SinkInputs) -> StartReason | None:
 
 
 def _recover_rows(rows: NewestRows) -> TableStart | None:
-    """Decide by the newest rows. Returns None for an emptied table that is not copied again, which is a plain gap."""
+    """Decide how a run continues, from what a lookup of the table's newest rows has shown to be missing.
+
+    Returns None if the table was emptied and this run cannot copy it again. The caller then checks for a gap as usual.
+    """
     if rows.loss is RowLoss.REWINDING:
         return TableStart(StartAction.REWIND, StartReason.OPEN_GAP)
     if rows.loss is RowLoss.EMPTIED:

@@ -9,7 +9,7 @@ from typing import Literal
 
 
 class Owner(enum.Enum):
-    """Whose rows the table has."""
+    """Who has written the table's rows, relative to the task, target or `collect copy` command that is about to run."""
 
     NOBODY = "no job with this name has written there"
     THIS_JOB = "they are the job's own, or it may share the table"
@@ -32,7 +32,7 @@ class Request(enum.Enum):
 
 
 class Reading(enum.Enum):
-    """What each run of the job reads."""
+    """What each run of a task or of a `collect copy` command reads from its source."""
 
     ONE_OFF = "all rows, for a new copy, as a plain `collect copy` does. It keeps its state only to finish that copy"
     COMPARED = "the same, but the source, such as a crawl, compares its rows with those of the last run"
@@ -43,12 +43,13 @@ class Reading(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Intent:
-    """What the user has asked for, by the options of the job or for this run alone.
+    """What the user has asked for, in the options of the task or command, or for this run alone.
 
     Attributes:
         appends: The rows are added without a key, so a row that is read again is stored twice.
-        states_mode: The user has named the write mode, or a key.
-        accepts_sink: The cursor is to apply, whatever has happened to the sink or to the address of the source.
+        states_mode: The user has explicitly given a write mode or a key.
+        accepts_sink: The user wants to continue at the cursor (`--accept-sink`), whatever has happened to the sink or
+            to the address of the source.
         min_generation: The generation of the task. No table starts over below it.
 
     """
@@ -108,13 +109,14 @@ class KnownPast:
 
 @dataclass(frozen=True, kw_only=True)
 class TableContent:
-    """What a command has found by inspecting the table before its run.
+    """What `collect copy` has found by inspecting the sink table before its run.
 
     Attributes:
         published_generation: The generation of the last published run; None if there is none.
         has_rows: The table exists, and is not empty.
         is_replaced: Each run replaces its rows.
-        is_expendable: Replacing the rows would lose none that the write mode keeps.
+        is_expendable: Starting over would delete no row that the write mode must keep, for example because the table is
+            empty.
         is_consumed: Another program removes the rows on purpose.
         ends_at_start: Its highest cursor value is the one that the user has given as `incremental.start`.
         has_failed_refresh: The newest generation was never published, and the sink can return to the one before.
@@ -139,7 +141,7 @@ class PlanInputs:
     Attributes:
         past: What earlier runs have left. None if no run is known, or its state does not belong to these rows.
         generation: The newest generation in which a run is known to have begun to write.
-        is_ahead: Whether a later version of the job has written to the table.
+        is_ahead: Whether a later version of the task or command has written to the table.
         content: What an inspection of the table has found. None for a task or a target, whose rows must then be kept,
             because no user is there to confirm a start.
 
@@ -158,14 +160,15 @@ class PlanInputs:
 
 @dataclass(frozen=True, kw_only=True)
 class RunIntent:
-    """The run as it was planned.
+    """The properties of a planned run that decide whether it may write to the sink as it finds it.
 
     Attributes:
         is_full: It reads all rows, so it has no cursor that could be behind or ahead of the sink.
         follows_run: It continues a run that was published in its generation.
-        refreshes_table: It refreshes this table, as one of several.
+        refreshes_table: The task has several tables, and the user has asked for a full refresh of this one.
         accepts_sink: The user has decided that it continues with the sink as it is.
-        may_take_over: It begins a refresh that the user has confirmed.
+        may_take_over: It begins a full refresh that the user has confirmed, so it may replace the rows of a deleted
+            task.
         is_replayable: The source can deliver the sink's rows again.
         deduplicates: Repeating a run stores nothing twice.
         is_consumed: Another program removes the rows on purpose.
@@ -183,7 +186,7 @@ class RunIntent:
 
 
 class HistoryState(enum.Enum):
-    """How the runs that the sink has published compare with those that the job knows."""
+    """How the runs that the sink has published compare with those that the task or command knows of."""
 
     AGREES = "the sink has the last run that has stored rows, and no unknown one"
     BEHIND = "its last run is an older one, as after a restore"
@@ -202,7 +205,7 @@ class BookmarkState(enum.Enum):
 
 
 class RowLoss(enum.Enum):
-    """What the table has lost of the rows that the job has published."""
+    """Which of the rows that earlier runs have published are missing from the sink table."""
 
     NONE = "nothing, as far as the sink can tell"
     ERASED = "it has fewer rows, but still its newest ones"
@@ -213,15 +216,17 @@ class RowLoss(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class NewestRows:
-    """What a sink has found by looking up the newest rows, and what the run could do about a gap.
+    """What a sink has found by looking up a table's newest rows, and what the run could do if some are missing.
 
     Attributes:
-        knows_highest_value: It is known up to which cursor value a restored table has all rows of the job.
-        appends: A sink of the job has no key, so a row that is read again is stored twice.
+        knows_highest_value: It is known up to which cursor value a table that was restored from a backup is complete,
+            so that the run can continue there.
+        appends: One of the sinks has no key, so a row that is read again is stored twice.
         has_cursor: The run skips what earlier runs have read.
-        has_begun: It may have stored its plan or its rows, so it can no longer begin elsewhere.
+        has_begun: The run may have stored its plan or its rows, so it can no longer begin at another cursor.
         accepts_restore: An append may go on although its table was restored.
-        refills: An emptied table is copied again. A command does that, but has not inspected the table of a target.
+        refills: The run copies an emptied table again. This is set only for a target of `collect copy`, whose table was
+            not inspected when the run was planned.
 
     """
 

@@ -44,7 +44,11 @@ def check_planned_gaps(run: PlannedRun) -> None:
 
 
 def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:
-    """Return the lasting gaps that new columns leave, and add the columns to the source state."""
+    """Compare the source's columns with those of the last run, and store them in the source state if they differ.
+
+    Returns the text of a lasting warning if new columns have values in rows that were copied before; otherwise `[]`. If
+    the source cannot tell that for a column, only this run warns, which is done here.
+    """
     info = run.plugins.info
     job = info.job
     columns = list(source.planned_columns)
@@ -125,6 +129,9 @@ def _suggest_filling(info: JobInfo) -> str:
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
-    """Check whether new columns reach the sinks. A mask or a schema policy that leaves them out reports that itself."""
+    """Check whether new columns of the source reach the sinks.
+
+    They may not if the task hides a field or limits its fields. That is reported elsewhere, and needs no warning here.
+    """
     has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.info.spec.transform)
     return not has_policy or plugins.binder.describe_stream(plugins.info.stream_name).evolves

@@ -68,7 +68,10 @@ async def refuse_empty_result(run: FinishedRun) -> None:
 
 
 async def refuse_empty_files(plugins: JobPlugins, source: Source) -> None:
-    """Raise Permanent if the files of a stream have no row. A copy asks this before it discards cursors."""
+    """Raise Permanent if the files of a stream have no row, unless the task allows an empty input.
+
+    `collect copy` checks this before it discards its cursors.
+    """
     info = plugins.info
     with contextlib.suppress(NoMatchingFile):
         if trusts_empty_input(info.spec, info.registry):
@@ -99,7 +102,10 @@ async def would_lose_rows(plugins: JobPlugins, index: int) -> bool:
 
 
 def replaces_rows(info: JobInfo, index: int) -> bool:
-    """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
+    """Check whether the run removes the rows of this sink that it has not read.
+
+    That is so in the mode "replace", in a full run with `on_delete`, and in a full refresh of an incremental task.
+    """
     table = info.spec.sink[index]
     if not info.job.replaces or "replace" not in info.get_sink_traits(index).modes:
         return False

@@ -50,7 +50,7 @@ class ResultCounts(NamedTuple):
 
 
 async def refuse_many_failed_targets(run: FinishedRun) -> None:
-    """Raise Permanent if many targets of one result have failed, and it would replace a larger one."""
+    """Raise Permanent if many targets have failed, and their combined rows would replace a clearly larger result."""
     info = run.plugins.info
     results = info.job.results
     if info.job.replay or results is None:

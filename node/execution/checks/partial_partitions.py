@@ -1,4 +1,4 @@
-"""Keeps `replace_by` from replacing a partition by a part of its rows."""
+"""Refuses to publish a run with `replace_by` that may lack rows, as it would replace whole partitions by fewer rows."""
 
 from collect_node.plugin import Permanent
 from collect_node.plurals import format_count

@@ -20,13 +20,17 @@ WARNING = (
 
 
 def needs_server_id(info: JobInfo) -> bool:
-    """Check whether the stream is a named append with a cursor field."""
+    """Check whether a change of the source's server matters: a named task has a cursor, and a sink has no key."""
     spec = info.spec
     return bool(spec.name) and spec.incremental is not None and not has_keys_in_all_sinks(spec)
 
 
 def check_planned_server(run: PlannedRun) -> None:
-    """Remember the server, and warn once if it is a new one. Raises Permanent if that lies behind the cursor."""
+    """Store a digest of the source's server id in the source state, and warn if it differs from the last run's.
+
+    Raises Permanent if the new server's highest cursor value is below the task's cursor, unless the user has dismissed
+    that.
+    """
     info = run.plugins.info
     job = info.job
     if not (run.server_id and needs_server_id(info)):

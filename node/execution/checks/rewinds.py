@@ -28,7 +28,7 @@ STATE_KEY = "\nrewind"
 """The key in the source state for the stored `Rewind`."""
 GAPS_KEY = "\ngaps"
 MAX_GAPS = 5
-"""The number of recent gaps that are kept. A task that stays behind its source's retention finds one in every run."""
+"""The number of warnings about missed data that are kept. A task behind its source's retention adds one in each run."""
 
 
 class Rewind(msgspec.Struct, frozen=True):
@@ -60,7 +60,10 @@ def check_planned_rewind(run: PlannedRun) -> None:
 
 
 def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
-    """Return the id of the warning that a run from this state would give; "" if there is none, or it was dismissed."""
+    """Return the id of the warning that the source's `highest` cursor value is below the cursor in `saved`.
+
+    It is "" if a run from that state would give no such warning, or if the user has dismissed it.
+    """
     last = msgspec.convert(saved.notes.get(STATE_KEY), Rewind | None)
     rewind = _find_rewind(saved.cursor, highest, last, stream)
     if rewind is None:
@@ -70,7 +73,9 @@ def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
 
 
 def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
-    """Warn if the source went back, and return what to add to its source state.
+    """Warn if the source's highest cursor value is below the task's cursor, as after a restore from a backup.
+
+    Returns the entries to add to the source state; `{}` if nothing has changed.
 
     Args:
         info: The job's information, narrowed to the stream.
@@ -90,9 +95,10 @@ def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> di
 
 
 def check_gaps(info: JobInfo, new_gaps: Sequence[str], warn: Callable[[str], None], remedy: str = "") -> dict[str, Any]:
-    """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state.
+    """Warn of new and earlier gaps, and return the entries to add to the source state; `{}` if nothing has changed.
 
-    The `remedy` is not stored, because a task that takes over a copy words it differently.
+    A gap is the text of a warning about data that the task has missed. It is repeated in each run until the user
+    dismisses it. The `remedy` is not stored, because a task that takes over a copy words it differently.
     """
     last = info.job.notes.get(GAPS_KEY) or []
     gaps = []
@@ -107,9 +113,9 @@ def check_gaps(info: JobInfo, new_gaps: Sequence[str], warn: Callable[[str], Non
 
 
 def format_gap(info: JobInfo, gap: str, remedy: str = "") -> str:
-    """Return the warning about a gap, with its id; "" if the user has dismissed that id.
+    """Return the warning about missed data (`gap`), with the id that dismisses it; "" if the user has done that.
 
-    The id does not depend on the `remedy`, so it stays when a copy becomes a task.
+    The id does not depend on the `remedy`, so it stays when a `collect copy` becomes a task.
     """
     name = build_dismissal_id(gap)
     warning = f"{gap}{remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
@@ -117,7 +123,10 @@ def format_gap(info: JobInfo, gap: str, remedy: str = "") -> str:
 
 
 def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
-    """Return how the source went back; None if it has not. `last`: what the previous run has seen."""
+    """Return a `Rewind` if `highest` is below the cursor, or if rows were missed that way before; otherwise None.
+
+    `last` is what the previous run has found.
+    """
     if last is not None and last.has_missed and last.dismissed != _name_warning(last, stream):
         return last  # the missed rows stay missing, whatever the source does now
     if ordering.to_sort_key(cursor) is None or not is_below(highest, cursor):

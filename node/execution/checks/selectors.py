@@ -1,4 +1,4 @@
-"""Warns of a selector that matches nothing in any page of a list. It is normal that some pages have no match."""
+"""Warns of a selector that matches nothing in any of the web pages of a task's targets. Some may lack a match."""
 
 from collect_node.plugin.remedies import Phrase
 from node.core.protocol.run_notes import MATCHED, TRIED

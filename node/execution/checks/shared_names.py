@@ -27,7 +27,11 @@ _TABLES = "\0tables"
 
 
 async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = None) -> None:
-    """Raise Permanent for a name that matches in no table. `tables`: those that the source selects, if known."""
+    """Match the names that a task gives for several tables with the source, and record the matches in `plugins.binder`.
+
+    It may read samples. Raises Permanent for a name that matches in no table. `tables` are the tables that the source
+    selects, if they are known.
+    """
     if plugins.info.job.replay:
         return
     search = _NameSearch(plugins)
@@ -41,7 +45,7 @@ async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = 
 
 
 class _NameSearch:
-    """Searches the tables of a source for unbound names. It opens its own instance of the source, if it needs one."""
+    """Searches the tables of a source for names that have not matched yet. It opens its own source, if it needs one."""
 
     stack: contextlib.AsyncExitStack
 
@@ -71,7 +75,7 @@ class _NameSearch:
         return replace(self._plugins.build_collect_context(source, None).changes, refuses_tables=False)
 
     def has_bound_all(self) -> bool:
-        """Check whether an earlier job has bound every name, so that the tables need not be listed."""
+        """Check whether every name has matched already, so that the tables need not be listed."""
         binder = self._binder
         known = [name for name in binder.list_bound_streams() if name != _TABLES]
         tables = [*self._list_hiding_patterns(), *(names.stream for names in binder.transforms if names.stream)]
@@ -81,7 +85,7 @@ class _NameSearch:
     async def bind_excluded_tables(self) -> None:
         """Raise Permanent if `exclude` names an unknown table, because a misspelt name would let its table be copied.
 
-        A table that has matched once may disappear later.
+        Each match is recorded, so that the table may disappear later.
         """
         binder = self._binder
         _, excluded = streams.list_stream_filters(binder.spec.source, self._info.source_class)
@@ -101,7 +105,10 @@ class _NameSearch:
             binder.record_match(_TABLES, name)
 
     async def bind_followed_patterns(self) -> None:
-        """Raise Permanent if a table pattern of a change stream matches nothing. Other sources check that in a plan."""
+        """Record the table patterns of a change stream that match a table, and raise Permanent for one that does not.
+
+        Other sources check their patterns when a run is planned.
+        """
         binder = self._binder
         source = self._info.source_class
         if not source.captures_changes:
@@ -132,7 +139,10 @@ class _NameSearch:
         return [name for name, rule in rules if is_stream_pattern(name) and any(map(hides_fields, rule.transform))]
 
     def bind_named_tables(self, tables: Sequence[str]) -> None:
-        """Check the option `stream` of the transforms, and the patterns of `[streams]` that hide a field."""
+        """Raise Permanent if a transform's `stream`, or a pattern in `[streams]` that hides a field, matches no table.
+
+        The matches are recorded. A pattern that has matched before need not match again.
+        """
         binder = self._binder
         for name in filter(None, (names.stream for names in binder.transforms)):
             if name not in tables:
@@ -239,9 +249,10 @@ async def _read_first_batch(source: Source, request: CollectRequest, shard: Shar
 
 
 async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], schema: Schema) -> None:
-    """Check the names against a sample of all shards of a stream, because one small shard may lack a field.
+    """Match the task's field names with a sample from several shards, because one small shard may lack a field.
 
-    `schema`: what the plan has inferred. Records are read only for the names that it lacks, such as nested ones.
+    Matches are recorded in `plugins.binder`. Raises Permanent for a required name that no sampled record has. `schema`
+    is what the plan has inferred; records are read only for the names that it lacks, such as nested ones.
     """
     binder = plugins.binder
     if not (binder.is_needed and schema.fields):

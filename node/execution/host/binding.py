@@ -1,8 +1,9 @@
 """Matches the names in a task with the fields and tables of its source, and holds back new ones if it hides a field.
 
 A name must match before a row is written. If the source declares its fields, the schema of every row batch is checked.
-Otherwise the sample is: the schema that the plan has inferred, and the first records of the shard. A name that is given
-for several tables must match in one of them (see `shared_names`), and from then on in each table where it has matched.
+Otherwise a sample is checked, which consists of the schema that the plan has inferred and the first records of the
+shard. A name that is given for several tables must match in one of them (see `shared_names`), and from then on in each
+table where it has matched.
 
 A task that masks or drops a field cannot tell a renamed or copied column from a harmless one. So the first run records
 the tables and the columns that reach the sinks, and later runs leave out all others until the user accepts them. The
@@ -50,7 +51,10 @@ from state.facts import WHOLE_RECORD, BoundNames, Fields
 SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
 ONLY_STREAM = "*"
-"""The key in `BoundNames.columns` from a sink for a task's only stream, whose label is unknown until rows are read."""
+"""The key that stands for a task's only stream in `BoundNames.columns` that were restored from a sink.
+
+The real key is the stream's label, which is unknown until rows are read.
+"""
 MAX_LISTED_NAMES = 20
 MAX_KEPT_STREAMS = 64
 """The maximum number of `StreamNames` that are cached for the later jobs of a task."""
@@ -91,7 +95,7 @@ class StreamNames:
         named: The fields that the task expects to reach the sinks.
         hidden: The fields that the task masks or drops by name.
         hides_unnamed: Whether the task may also hide fields that it does not name, as the option `keep` does.
-        evolves: Whether a transform accepts new fields, so that they are not held back.
+        evolves: Whether a transform lets new columns of the source reach the sinks, even if the task hides a field.
 
     """
 
@@ -159,7 +163,7 @@ class TaskNames:
         transforms: The names in each transform of the task, followed by the names in the transforms of its streams.
         hides: Whether a transform masks or drops a field.
         needs_sample: Whether a transform hides a field or refers to a field of the source.
-        is_needed: Whether there is anything to bind: the task has a transform, or names a field in a key or a sink.
+        is_needed: Whether there are names to match: the task has a transform, or names a field in a key or a sink.
         source_key: The key fields of the sinks, under the names that they have in the source; empty if these are
             unknown.
 
@@ -198,9 +202,10 @@ def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:
 
 
 def _is_checked_for_sink(use: FieldUse, *, is_declared: bool) -> bool:
-    """Check whether a name in the options of a sink must match a field.
+    """Check whether a name in the options of a sink must match a field of the rows.
 
-    Sinks add fields such as `_site` themselves. Without a schema, `columns` declares the rare fields.
+    A name that begins with "_" need not, because sinks add fields such as `_site` themselves. Nor need a name in
+    `columns` if the source declares no schema: that option then lists fields that are too rare to be in a sample.
     """
     return not use.name.startswith("_") and (is_declared or use.option != "columns")
 
@@ -254,9 +259,10 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
 
 
 class NameBinder:
-    """Matches the field names in a task with the data that one job reads, and holds back new tables and columns.
+    """Binds the field names in a task, that is, matches them with the data that one job reads.
 
-    The attributes `transforms`, `hides`, `needs_sample` and `is_needed` are copied from `TaskNames`.
+    If the task masks or drops a field, it also holds back new tables and columns from the sinks until the user accepts
+    them. The attributes `transforms`, `hides`, `needs_sample` and `is_needed` are copied from `TaskNames`.
 
     Args:
         job: The job, whose `names` hold the matches of earlier jobs.
@@ -321,9 +327,10 @@ class NameBinder:
         return [*self._earlier.bound, *self.found.bound]
 
     def list_saved_names(self) -> BoundNames | None:
-        """Return the names to store in a checkpoint, or None if that is not needed.
+        """Return the matched names and known columns to store in a checkpoint, or None if that is not needed.
 
-        They are stored for a target, and for a command, whose next call may have no other state.
+        They are needed only if a transform hides or names a field. They are stored for a target, and for a command such
+        as `collect copy`, whose next call may have no other state.
         """
         saves_names = self._job.run_policy.keeps_state_in_sink or self._job.target
         return self._earlier.add(self.found) if saves_names and self.needs_sample else None
@@ -337,7 +344,11 @@ class NameBinder:
         self.found = self.found.subtract(BoundNames(bound={stream: names}))
 
     def has_closed_schema(self, stream: str, use: FieldUse, source: Schema) -> bool:
-        """Check whether the schema of the source proves that a field is absent, without a look at the records."""
+        """Check whether the schema of the source alone can tell if the field of `use` exists, without reading records.
+
+        It cannot if the source declares no fields, if an earlier transform is not `typed`, or if the field may be
+        nested in a column such as a JSON one.
+        """
         steps = self.describe_stream(stream).steps
         earlier = steps if use.step == SINK else steps[: use.step]
         if not (self._source.declares_fields and source.fields and all(step.plugin.typed for step in earlier)):
@@ -354,7 +365,7 @@ class NameBinder:
         return [use for use in uses if not (use.is_shared or self.is_bound(stream, use.name))]
 
     def check_streams(self, stream: str) -> None:
-        """Raise Permanent if a transform is limited to another stream than the only one."""
+        """Raise Permanent if the source has only this stream, but the option `stream` of a transform names another."""
         for names in self.transforms:
             if names.stream not in ("", stream) and not self.has_several_streams:
                 actual = f"is called {stream!r}" if stream else "has no name"
@@ -415,7 +426,10 @@ class NameBinder:
                     )
 
     def bind_field(self, stream: str, use: FieldUse, fields: Collection[str]) -> None:
-        """Record that a name is among these fields, or raise Permanent if the stream needs it."""
+        """Record that a name is among these fields. If it is not, raise Permanent.
+
+        A name that is given for several tables may be absent, unless it has matched in this one before or is misspelt.
+        """
         if has_match(use, fields):
             self._sampled.add((stream, use))
             if use.is_shared or use.step != SINK or not self._source.declares_fields:
@@ -442,10 +456,11 @@ class NameBinder:
         return not any(name != use.name and name in fields for name in spellings)
 
     def _is_sample(self, stream: str, use: FieldUse, source: Batch, batch: Batch) -> bool:
-        """Check whether records without a schema can show that a field is absent.
+        """Check whether the records of a row batch are enough to decide if the field of `use` exists.
 
-        A few new records may all lack a field that has matched before. They count only if `_may_be_renamed`, and a
-        single one only causes a warning. A plan with a schema has checked the sample of a full run already.
+        The first rows are enough for a name that has never matched, and in a full run whose plan has not checked a
+        sample. Otherwise a few new records may lack the field by chance. They count only if there are several, and if
+        they bring a new field that may be the renamed one.
         """
         if not _has_rows(batch):
             return False
@@ -457,7 +472,11 @@ class NameBinder:
         return len(batch.records) > 1 and self._may_be_renamed(stream, use, source)
 
     def _may_be_renamed(self, stream: str, use: FieldUse, source: Batch) -> bool:
-        """Check whether records bring a new field. A mask needs no such check, because that field is held back."""
+        """Check whether the records have a field that earlier runs have not seen, which may be that of `use` renamed.
+
+        It is False in a full run. It is also False for a masked or dropped field if new columns are held back, because
+        the renamed field then cannot reach the sinks.
+        """
         if self._job.mode == "full" or (use.option in ("mask", "drop") and self._holds_columns(stream)):
             return False
         known = self._earlier.columns.get(stream)
@@ -466,7 +485,10 @@ class NameBinder:
     # ---- new tables and columns
 
     def admit_table(self, name: str, *, is_first_look: bool, is_followed: bool = False) -> bool:
-        """Decide whether a table may be copied or is held back, and record the decision.
+        """Return whether a table may be copied, and record the decision.
+
+        If the task hides a field, a table that appears after the first run is held back with a warning, unless the task
+        names it.
 
         Args:
             name: The name of the table.
@@ -492,7 +514,7 @@ class NameBinder:
         return False
 
     def explain_unmasking(self, stream: str, renames: Renames) -> str:
-        """Say how a rename may let hidden values pass under a name that is admitted already; "" if it cannot."""
+        """Say how a rename may send masked or dropped values to the sinks under an accepted name; "" if it cannot."""
         if not self._holds_columns(stream):
             return ""
 
@@ -521,7 +543,11 @@ class NameBinder:
         return not exposed.isdisjoint(theirs.hidden)
 
     def hold_new_fields(self, stream: str, source: Batch, result: Batch) -> Batch:
-        """Return the transformed row batch without held-back fields. Raises Permanent if they cannot be left out."""
+        """Return the transformed row batch without the new columns that the user must accept first.
+
+        It records the accepted columns and warns of the others. The row batch of a held-back table is returned empty.
+        Raises Permanent if the columns cannot be left out, or if a hidden and a copied one may have swapped names.
+        """
         if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):
             return result
         # If several tables are collected as one stream, a new table first shows up as the label of a row batch.
@@ -570,9 +596,9 @@ class NameBinder:
         return self.hides and not self.describe_stream(stream).evolves
 
     def _list_known_fields(self, stream: str) -> frozenset[str]:
-        """Return the fields that are not new.
+        """Return the fields that are not new: the recorded columns of the stream, and those that the node adds itself.
 
-        A record that the main mesh has refused comes back to its site with the field `_site`.
+        In a replay at a site they include `_site`, because a record that the main mesh has refused comes back with it.
         """
         is_returned = bool(self._job.replay) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
         markers = _MARKERS | {SITE, SOURCE_SITE} if is_returned else _MARKERS
@@ -583,7 +609,10 @@ class NameBinder:
         return [name for key in keys for name in self._earlier.columns.get(key, ())]
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:
-        """Check whether a row batch belongs to the first reading of its stream. The run may never end."""
+        """Check whether a row batch belongs to the first reading of its stream, whose columns are all accepted.
+
+        In a run that never ends, the first reading is only the first rows, or the first load of a table.
+        """
         if self._list_earlier_columns(stream):
             return False
         if not self._source.captures_changes:
@@ -683,9 +712,10 @@ def _name_order(first: str, second: str, changes: int = 0) -> str:
 
 
 def _find_new_order(first: str, second: str, known: Collection[str]) -> str:
-    """Return the name under which the user accepts this order, if the last known one is the reverse; otherwise "".
+    """Return a name such as "a before b (change 1)" if the columns were last recorded in reverse order; else "".
 
-    Known names are never removed, so each change of a pair has a number of its own.
+    The user accepts the new order under that name. Recorded names are never removed, so the number tells the successive
+    swaps of a pair apart.
     """
     changes = 0
     is_reversed = False
@@ -714,7 +744,7 @@ def _is_single_row(batch: Batch) -> bool:
 
 
 def _has_rows(batch: Batch) -> bool:
-    """Check whether a row batch has whole rows. A delete has only the key, and a marker has no field of its table."""
+    """Check whether a row batch has whole rows, as opposed to only deletes, truncates and reload markers."""
     if isinstance(batch.records, Columns | EncodedRows):
         return bool(batch.records)
     return any(record.get(CHANGE) not in ("delete", "truncate", "reload") for record in batch.records)

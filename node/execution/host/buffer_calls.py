@@ -1,4 +1,7 @@
-"""The calls with which the sink of an assigned task reaches the buffer of its node. Positions travel as JSON."""
+"""The calls with which the sink of a task at a site reaches its node's buffer. Positions travel as JSON.
+
+The buffer keeps the collected rows on disk until they are delivered to the main mesh.
+"""
 
 import msgspec
 
@@ -17,7 +20,7 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
         local_task: The id of the site's own task.
         generation: The generation of the site's own task.
         run: The run of the site's own task.
-        definition: The generation of the assignment, and the hash of the stream's settings.
+        definition: The generation of the task as the main mesh has assigned it, and the hash of the stream's settings.
         keeps_rows: Whether the sink holds rows that the source may no longer have, which starting over would lose.
 
     """
@@ -48,7 +51,8 @@ class OpenedShard(msgspec.Struct, array_like=True):
         is_reload: Whether the task has started over only to read all rows again, so that the sink must keep its other
             rows.
         mask_keys: The mask keys of the rows that the sink will hold together with the rows of this shard.
-        is_unpublished: Whether the sink has confirmed no publication yet, so that a refresh may replace nothing there.
+        is_unpublished: Whether the sink has confirmed no publication yet. A full refresh then cannot rely on
+            replacing the rows that are there.
 
     """
 
@@ -146,7 +150,7 @@ class PublishBuffer(Call[None], name="buffer.publish"):
 
 
 class ReportLogGap(Call[None], name="buffer.log-gap"):
-    """Report that the source has discarded changes which the buffer does not have.
+    """Report that the source database has discarded changes from its log before they reached the buffer.
 
     Attributes:
         task: The id of the task in the main mesh.

@@ -44,7 +44,10 @@ _PATIENCE = 10 * 365 * 86_400.0
 
 
 class BufferSink(Sink[Any], Flushable, BuffersRecords):
-    """The only sink of a site's task; see `plugins.site_buffer`. It needs no `initialize`."""
+    """The only sink of a site's task. It commits rows into the node's buffer, which delivers them to the main mesh.
+
+    It needs no `initialize`. See also `plugins.site_buffer`.
+    """
 
     typed = True
 
@@ -107,9 +110,10 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
-        """Decode a stored position.
+        """Decode a position that the buffer has stored.
 
-        A plan is stored with the whole source state, which a restored site lacks. It gets the generations of this job.
+        The position of `PLAN_SHARD` is the plan of the run. Its streams get the generations and refresh counters of
+        this job, because the stored ones may date from before the site was restored.
         """
         position = from_json(stored)
         if position is None or self._shard.shard != calls.PLAN_SHARD:
@@ -123,7 +127,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         return msgspec.to_builtins(plan)
 
     async def write(self, batch: Batch) -> None:
-        """Add the row batch to the pending entry, and send each full chunk to the node."""
+        """Add the row batch to the pending commit, and send each full chunk of it to the node."""
         announces = bool(batch.schema.fields) and batch.start == batch.end  # the schema of an empty stream
         if not (batch.records or batch.change or announces):
             return
@@ -207,7 +211,10 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
 
 def encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
-    """Encode a row batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
+    """Encode a row batch, halving it while it is too large. Yield each part with the memory that it takes, in bytes.
+
+    Raises RecordError if a single record is too large, and Permanent if the schema is.
+    """
     from plugins.shared.encoding.batches import encode_batch, weigh_site_batch
 
     records = batch.records

@@ -1,4 +1,7 @@
-"""Decides how the tables of a change stream reach the sink: as a mirror or as a history, and by which key."""
+"""Decides how the tables of a change stream reach the sink, and by which key.
+
+A *mirror* applies each change, and so has the current rows. A *history* appends each change as a row of its own.
+"""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -15,7 +18,7 @@ from plugins.capabilities import BUFFER_SINK
 from plugins.registry import PluginRegistry
 
 FILE_COMMIT_SECONDS = 5.0
-"""The time between two commits of a history in files. Each writes a file for each table that has changed."""
+"""Seconds between two commits of a change stream into files. Each writes a file for each table that has changed."""
 
 
 def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
@@ -34,7 +37,10 @@ def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
 
 
 def can_replay_letters(spec: TaskSpec, registry: PluginRegistry) -> bool:
-    """Check whether the dead letters of changes may be sent late. In a mirror or as events they replace newer rows."""
+    """Check whether the dead letters of a change stream may be replayed.
+
+    They may not if a sink upserts or publishes change events, because the old change would then replace a newer row.
+    """
     return not any(
         table.get("mode") == "upsert" or registry.get_sink_traits(table).publishes_changes
         for table in choose_change_modes(spec, registry).sink
@@ -42,7 +48,7 @@ def can_replay_letters(spec: TaskSpec, registry: PluginRegistry) -> bool:
 
 
 def publishes_changes(spec: TaskSpec, registry: PluginRegistry) -> bool:
-    """Check whether all sinks make events of the changes."""
+    """Check whether all sinks publish each change as an event, as a message broker does."""
     return bool(spec.sink) and all(registry.get_sink_traits(table).publishes_changes for table in spec.sink)
 
 
@@ -54,9 +60,10 @@ def locate_change_sink(spec: TaskSpec, table: PluginTable, registry: PluginRegis
 
 
 def format_owner(task: str, created_ms: int | None, sinks: Sequence[PluginTable]) -> str:
-    """Return the `ChangeContext.owner` of the task with this id.
+    """Return the `ChangeContext.owner` of a task: the text that identifies it, as in naming its replication slot.
 
-    At a site it follows from the assignment, so a new computer continues with the replication slot of the old one.
+    At a site it is built from the task of the main mesh, so a new computer continues with the replication slot of the
+    old one.
     """
     for table in sinks:
         if table["plugin"] == BUFFER_SINK:
@@ -107,7 +114,10 @@ def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> 
 def _cache_table_rules(
     job: Job, spec: TaskSpec, registry: PluginRegistry, *, flushes: bool
 ) -> Callable[[str], TableRules]:
-    """Return the function that gives the rules of a table. `flushes`: all sinks are mirrors that are `Flushable`."""
+    """Return a cached function that gives the `TableRules` of a table by its name.
+
+    `flushes` says that all sinks hold a mirror and are `Flushable`.
+    """
     upserts = any(table.get("mode") == "upsert" for table in spec.sink)
     has_key = any(table.get("key") for table in spec.sink)
 

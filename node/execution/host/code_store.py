@@ -1,6 +1,6 @@
-"""Keeps the code that was sent with tasks: one file `code/ID.json` for each bundle, in the data directory.
+"""Keeps the Python code that was uploaded with tasks, in the data directory: one file `code/ID.json` for each upload.
 
-No root reaches that directory, and no backup has these files. Each read compares the content with the id.
+Tasks cannot open that directory, and no backup has these files. The id is a hash, against which each read is checked.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from state.storage.durable import replace_file
 
 
 class CodeStore:
-    """Stores the code bundles of one node.
+    """Stores the Python code that was uploaded with tasks, on one node. Each upload is a `CodeBundle`.
 
     Args:
         folder: The folder of the files; "" if the node accepts no code. It then also ignores what it has stored.
@@ -38,7 +38,10 @@ class CodeStore:
         return Path(self._folder, f"{code_id}.json")
 
     def write_bundle(self, code_id: str, bundle: CodeBundle) -> None:
-        """Store a bundle durably. Raises MissingCode and OSError."""
+        """Store uploaded code durably.
+
+        Raises MissingCode if the node accepts no code or the id is not the code's hash, and OSError if writing fails.
+        """
         file = self._locate_bundle(code_id)
         if bundle.compute_id() != code_id:
             raise MissingCode(f"the code does not have the digest {code_id}; {SEND_REMEDY}")
@@ -46,7 +49,7 @@ class CodeStore:
         replace_file(file, bundle.encode())
 
     def read_bundle(self, code_id: str) -> CodeBundle:
-        """Read a stored bundle. Raises MissingCode if it is absent or damaged."""
+        """Read the uploaded code with this id. Raises MissingCode if it is absent or damaged."""
         return _read_checked_file(self._locate_bundle(code_id))
 
     def read_task_code(self, table: PluginTable, tenant: str) -> bytes:
@@ -71,13 +74,16 @@ class CodeStore:
         self._locate_bundle(code_id).unlink(missing_ok=True)
 
     def list_ids(self) -> set[str]:
-        """List the bundles, damaged ones included."""
+        """List the ids of all stored code, even if its file is damaged."""
         if not self._folder:
             return set()
         return {file.stem for file in Path(self._folder).glob("*.json") if re.fullmatch(CODE_ID_PATTERN, file.stem)}
 
     def list_offers(self) -> list[str]:
-        """List the offers for the intact bundles, and the one which says that this node accepts code."""
+        """List the names with which this node tells the mesh which uploaded code it can run.
+
+        There is one for each intact upload, and `CODE_OFFER` if the node accepts code at all.
+        """
         offers = [CODE_OFFER] if self._folder else []
         for file in map(self._locate_bundle, self.list_ids()):
             with contextlib.suppress(OSError, MissingCode):

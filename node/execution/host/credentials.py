@@ -64,7 +64,11 @@ class JobCredentials:
         self.secret_values = used.secret_values
 
     def read_connection(self, table: Mapping[str, Any]) -> connections.Connection | None:
-        """Return the connection that a source or a sink names, if any. Raises Retryable if this node lacks it."""
+        """Return the connection that the options of a source or a sink name, if any, and record that the job uses it.
+
+        Raises Retryable if this node lacks it, and Permanent if a tenant's admin has added it but the task is not
+        isolated.
+        """
         if "connection" not in table:
             return None
         connection = self._host.secrets.read_connection(self._info.job.tenant, table["connection"])
@@ -118,9 +122,10 @@ class JobCredentials:
         return proxy
 
     def find_grant(self, connection: connections.Connection | None) -> Grant:
-        """Return what a plugin with this connection gets from node.toml or from the caller; see `grants`.
+        """Return the AWS identity or the password command that a plugin with this connection may use; see `grants`.
 
-        At a site, its owner must allow the connection before any command runs for it.
+        Their values are masked in the job's texts from now on. At a site, it raises Retryable unless the site's owner
+        allows the connection.
         """
         if connection is not None and self._info.job.tenant == UPSTREAM:
             self._require_site_connection(connection.info.name)
@@ -135,7 +140,7 @@ class JobCredentials:
             raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
 
     async def prefetch_password(self, table: Mapping[str, Any]) -> None:
-        """Run the command of the table's connection, if it has one, so that `fill_password` need not block."""
+        """Run the password command of the connection in these options, so that `fill_password` need not block."""
         if "connection" not in table or not self._host.grants.has_sections:
             return
         if password := self.find_grant(self.read_connection(table)).password:
@@ -153,7 +158,11 @@ class JobCredentials:
         reserved_keys: frozenset[str],
         connection: connections.Connection | None,
     ) -> tuple[Any, dict[str, Sequence[str] | None]]:
-        """Return the options of a plugin, and the secrets in them."""
+        """Decode the options of a plugin, with its connection and its secrets filled in.
+
+        Returns the options, and a map from each secret value to the hosts that it may be sent to (None for all). Raises
+        Permanent if an option is invalid, or if a secret would go to another host.
+        """
         credentials: dict[str, str] = {}
         secrets: dict[str, Sequence[str] | None] = {}
         if connection is not None:
@@ -191,7 +200,10 @@ class JobCredentials:
     def _apply_connection(
         self, plugin_class: type[Plugin], table: Mapping[str, Any], prepared: PreparedConnection
     ) -> dict[str, Any]:
-        """Return the table with the connection's address and options."""
+        """Return the options of a plugin, with the address and the options of its connection added.
+
+        Raises Permanent if the address has changed since the task stored its position, or during this run.
+        """
         info = prepared.connection.info
         if connections.has_moved(dict(table), info) and self._info.keeps_state:
             refresh = self._info.suggest_rerun(all_targets=True)
@@ -214,7 +226,10 @@ class JobCredentials:
             raise Permanent(f"{error}; {error.remedy}", code="options") from None
 
     def refuse_moved_connections(self) -> None:
-        """Raise Permanent if any connection of the job has led elsewhere earlier in its run."""
+        """Raise Permanent if the address of a connection that the job has read was changed during this run.
+
+        A task that keeps state between runs is exempt, as `_apply_connection` compares its address instead.
+        """
         for connection in self.used.first_connections.values():
             self._refuse_moved_connection(connection.info)
 
@@ -285,7 +300,7 @@ class JobCredentials:
             return True
 
     def discard_command_passwords(self) -> bool:
-        """Let the next attempt run the commands of this job's connections again. Returns whether there are any."""
+        """Forget the passwords that commands have printed, so that they are fetched again. Return whether any exist."""
         for password in self.used.command_passwords:
             password.discard()
         return bool(self.used.command_passwords)

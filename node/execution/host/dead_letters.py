@@ -145,7 +145,10 @@ class DeadLetters:
 
 
 def add_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLetter]:
-    """Give each dead letter its digest. `start`: the position of the previous commit."""
+    """Return the dead letters, each with a digest that identifies it even if a retry reads other row batches.
+
+    `start` is the position of the previous commit.
+    """
     seen: Counter[str] = Counter()
     digested = []
     for letter in letters:
@@ -157,7 +160,10 @@ def add_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLett
 
 
 class RejectionTracker:
-    """Removes the records that one step rejects from one row batch, one after the other."""
+    """Turns the records that one transform or sink rejects from a row batch into dead letters, and removes them.
+
+    It remembers the original index of each remaining record, which is part of a dead letter's position.
+    """
 
     def __init__(self, letters: DeadLetters, batch: Batch, step: JobStep, ordinal: int) -> None:
         self._letters = letters
@@ -247,13 +253,13 @@ class ReplaySource(Source):
     """The source of a replay: yields the records of dead letters, at positions 1 to n.
 
     Each record is a row batch of its own, so the position of a dead letter that is rejected again begins with its
-    number. A record that the source could not read is still text; it is rejected again unless a user has
-    edited it into an object. None stands for a dead letter that another replay has already delivered, and keeps
-    the numbers in place.
+    number. A record that the source could not read is still text; it is rejected again unless a user has edited it into
+    an object. None stands for a dead letter to skip, such as one that was already replayed, so that the others keep
+    their numbers.
     """
 
     def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
-        """Take the records to replay. With `has_tables`, they come from a history, and each names its table."""
+        """Take the records to replay. With `has_tables`, they come from a change stream, and each names its table."""
         self._has_tables = has_tables
         self._records = records
         self._types = types or [""] * len(records)

@@ -36,7 +36,7 @@ class EndpointSource(Source[PluginOptions]):
         self.earlier_plans = list_proven_plans(info.job.stream_states, info.job.generation)
         """The plans of earlier runs, which tell which endpoints have the cursor field.
 
-        An inspection has no stream states, so it sets this attribute itself.
+        A job that only inspects the source gets no `Job.stream_states`, so it sets this attribute itself.
         """
 
     @staticmethod
@@ -47,7 +47,11 @@ class EndpointSource(Source[PluginOptions]):
         return list_endpoint_names(self._info.spec)
 
     async def has_field(self, stream: Stream, field: str) -> bool:
-        """Look for the task's cursor field in a sample, unless the user or an earlier run has decided."""
+        """Check whether the records of an endpoint have the task's cursor field. If that is unknown, assume they do.
+
+        It requests a sample, unless the endpoint states its own cursor, an earlier run has found out, or a parent
+        request is no GET and so may have side effects.
+        """
         info = self._info
         name = stream.name
         _, *parents = list_requests(build_stream_source(info.spec, name))

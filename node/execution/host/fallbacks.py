@@ -27,9 +27,10 @@ def suppress_shortcut_error(log: Callable[..., None]) -> Iterator[None]:
 
 
 def report_unexpected_error(error: Exception, log: Callable[..., None]) -> None:
-    """Report a suppressed error, unless it was raised on purpose, or by a disk or the network.
+    """Log the type and the location of a suppressed error, unless it is a `CollectError` or an `OSError`.
 
-    The log does not get its text, which may quote a value that the task masks.
+    The log does not get its text, which may quote a value that the task masks. If `TRACEBACKS_VARIABLE` names a file,
+    the traceback is appended to it.
     """
     if isinstance(error, CollectError | OSError):
         return
@@ -41,6 +42,6 @@ def report_unexpected_error(error: Exception, log: Callable[..., None]) -> None:
 
 
 def locate_error(error: BaseException) -> str:
-    """Return where the exception was raised, as `file:line in function`. The source line may hold secrets."""
+    """Return where the exception was raised, as `file:line in function`, without the code, which may hold secrets."""
     frames = traceback.extract_tb(error.__traceback__)
     return f"{frames[-1].filename}:{frames[-1].lineno} in {frames[-1].name}" if frames else ""

@@ -45,11 +45,14 @@ class Grants:
 
     @property
     def has_sections(self) -> bool:
-        """Whether any connection may get a role or the output of a command."""
+        """Whether node.toml has any `[credentials.NAME]`, which gives connections an AWS role or a password command."""
         return bool(self._sections)
 
     def find_grant(self, connection: Connection | None) -> Grant:
-        """Return what a plugin with this connection gets. Raises Permanent if it asks for more than is allowed."""
+        """Return the AWS identity or the password command that a plugin with this connection may use.
+
+        Raises Permanent if the connection names credentials that node.toml does not allow it.
+        """
         if connection is not None and connection.spec.credentials:
             return self._require_grant(connection, connection.spec.credentials)
         if self._policy.has_caller_rights and (connection is None or connection.info.granted):

@@ -64,7 +64,11 @@ class _Outcome(NamedTuple):
 
 
 class Installer:
-    """Changes the environments of the connector at `link`. Hold `lock_environments` meanwhile."""
+    """Builds and activates the virtual environments of one connector. Hold `lock_environments` meanwhile.
+
+    `link` is the symbolic link to the active environment. `from_mesh` says that the mesh has requested the
+    installation, and not the user of this host.
+    """
 
     def __init__(self, link: Path, *, from_mesh: bool, python: str | None = None) -> None:
         self._link = link
@@ -127,7 +131,7 @@ class Installer:
         return folder
 
     async def activate_environment(self, folder: Path | None) -> None:
-        """Let tasks use this environment, or none. Programs that are running keep theirs."""
+        """Let tasks use this virtual environment, or none, and delete the others unless a program runs in them."""
         if folder is None:
             self._link.unlink(missing_ok=True)
         else:

@@ -40,7 +40,7 @@ class EraseResult(msgspec.Struct):
 
     Attributes:
         records: The number of deleted records.
-        remains: The places in which the sink's own state still holds a value.
+        remains: The places in which the sink's own state still holds a value of the erased records.
 
     """
 
@@ -108,7 +108,7 @@ class TargetReplicationSlot(msgspec.Struct, kw_only=True):
 
 
 class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
-    """Drop the replication slots of all targets, or measure those that are not being read."""
+    """Drop the replication slots of all targets if `drops` is set. Otherwise measure those that are not being read."""
 
     kind: ClassVar[str] = JobKind.TARGET_SLOTS
 

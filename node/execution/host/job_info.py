@@ -61,7 +61,7 @@ class BufferStatus:
 
     Attributes:
         is_reload: Whether the task has started over only to read all rows again.
-        is_unpublished: Whether the sink has confirmed no publication yet.
+        is_unpublished: Whether the sink in the main mesh has not yet confirmed that it has published a run.
         mask_keys: The mask keys in use, by table and secret. The job adds its own, and each commit stores them.
 
     """
@@ -97,7 +97,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """`stream_name`, or else the option `stream` of the source."""
     captures_changes: bool
     writes_to_buffer: bool
-    """Whether the main mesh has assigned the task to this site."""
+    """Whether the task runs at a site for the main mesh, so that its sink is the buffer of the node."""
 
     @functools.cached_property
     def source_class(self) -> type[Source]:
@@ -117,7 +117,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def scope(self) -> Scope:
-        """The part of the sinks to which the job is narrowed."""
+        """The target or the site whose rows the job writes in a shared sink table; `NO_SCOPE` if there is none."""
         job = self.job
         if job.target:
             return Scope(TARGET, job.target)
@@ -182,7 +182,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def has_siblings(self) -> bool:
-        """Whether the job reads one of many similar inputs: a target, a line, a range, or a task of a task batch."""
+        """Whether the job reads one of many similar inputs: a target in a list, a range, or a task of a task batch."""
         job = self.job
         return bool(job.batch or job.target or job.hints.get(LIST_HINT)) or job.mode == "range"
 
@@ -190,7 +190,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def job_name(self) -> str:
         """The name that related jobs share as `PluginContext.job_name`, such as the name of their task batch.
 
-        It is "" for a task that runs only once and has no siblings.
+        It is "" for an unnamed task that runs only once and has no siblings. A command always has a job name.
         """
         job = self.job
         if job.batch is not None:
@@ -220,7 +220,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def runs_code(self) -> bool:
-        """Whether a transform is not `typed`, and so needs exact values."""
+        """Whether a transform is not `typed`, as a user's Python function is, and so needs each value in exact form."""
         tables = list_all_transforms(self.spec)
         return bool(tables) and not all(self.registry.get_transform(str(table["plugin"])).typed for table in tables)
 
@@ -238,7 +238,11 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return min((quota for quota in quotas if quota is not None), default=None)
 
     def suggest_rerun(self, action: str = FULL_REFRESH, stream: str = "", *, all_targets: bool = False) -> Rerun:
-        """Return the remedy of running the task again. The task of a site is run from the main mesh."""
+        """Return the remedy, for a message, that tells the user how to run the task again with this `action`.
+
+        In the job of a target it names only that target, unless `all_targets` is set. The task of a site is run from
+        the main mesh.
+        """
         spec = self.spec
         tenant = f" --tenant {spec.tenant}" if spec.name and spec.tenant not in ("default", UPSTREAM) else ""
         task = spec.name or (name_main_task(self.job.key.task) if self.job.target else self.job.key.task)
@@ -248,7 +252,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
 
     def suggest_reload(self) -> Rerun:
-        """Return the remedy that reads all rows again. A sink that appends would get each row twice from --reload."""
+        """Return the remedy that reads all rows again: `--reload` if all sinks upsert, otherwise a full refresh.
+
+        A sink that appends would get each row twice from `--reload`.
+        """
         if all(sink.get("mode") == "upsert" for sink in self.spec.sink):
             return self.suggest_rerun("reload")
         return self.suggest_rerun(stream=self.stream_name)
@@ -260,7 +267,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return any(self.job.sink_nodes[index : index + 1])
 
     def names_site_in_key(self, stream: str = "") -> bool:
-        """Check whether the task file of a site has `_site` in a key, and the plan has not bound it to a column."""
+        """Check whether the job runs at a site, and a key in its task uses `_site` to mean the name of the site.
+
+        It is False if the plan has found that `_site` in a composite key is a column of the source.
+        """
         if self.job.stream and any(SITE in sink.key and len(sink.key) > 1 for sink in self.job.stream.sinks):
             return False
         whole = self.task_spec
@@ -268,21 +278,24 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
 
     def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
-        """Return a key without the column of the site or the target, which is added to the records only later."""
+        """Return a key without `_target` in the job of a target, or `[]` if the key is only the name of the site.
+
+        These columns are added to the records only later. Any other key is returned unchanged.
+        """
         if self.job.target:
             return [name for name in key if name != TARGET]
         return [] if list(key) == [SITE] and self.names_site_in_key(stream) else list(key)
 
     def name_site_key(self, key: Sequence[str]) -> tuple[str, ...]:
-        """Return a key as a site sends it, which is with another name for a column `_site` of the source."""
+        """Return a key as a site sends it: a source column `_site` is renamed, as the main mesh sets that field."""
         if not self.writes_to_buffer or self.names_site_in_key():
             return tuple(key)
         return rename_site_in_key(key)
 
     def sweeps_absent_rows(self, index: int) -> bool:
-        """Check whether the run is a full upsert that deletes or marks the rows that it has not seen.
+        """Check whether the run is a full upsert that deletes or marks the rows of this sink that it has not read.
 
-        It must not do that if it has dead letters, whose rows would seem absent.
+        The caller must prevent that if the run has dead letters, because their rows would seem absent from the source.
         """
         table = self.spec.sink[index]
         is_full = self.job.mode == "full" and self.job.replaces and not self.captures_changes
@@ -304,9 +317,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return trace_cursor_field(self.spec, self.stream, self.registry)
 
     def choose_marked_field(self, index: int) -> str:
-        """Return the field by which a sink finds its newest rows; "" if the job cannot go back to an earlier value.
+        """Return the name of the cursor field in a sink, by which the sink can find its newest rows.
 
-        If a transform may change the cursor field, its original name is the best guess.
+        It is "" if the job cannot read the source again from an earlier cursor value. If a transform may change the
+        cursor field, its original name is the best guess.
         """
         section = self.spec.incremental
         if section is None or self.job.mode != "incremental" or self.job.site or has_placeholder(self.spec.sink[index]):
@@ -382,7 +396,8 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def _choose_default_mode(self, index: int) -> str:
         """Return the mode of a sink that states none: "replace" for a full run that replaces, otherwise "append".
 
-        A full refresh of an incremental task replaces rows too, but it gets "append", because later runs add to them.
+        A sink that does not support "replace" gets "append". So does the full refresh of an incremental task: it
+        replaces rows too, but later runs add to them.
         """
         modes = self.get_sink_traits(index).modes
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"

@@ -1,8 +1,8 @@
 """Keeps the types of a dead letter, so that a replay stores the same values as the run would have.
 
 The record of a dead letter is plain JSON, which people read and edit. Its types are the schema of its row batch, and
-the paths of the values that have lost their kind: JSON's null, and those that are text there, such as long numbers,
-dates, bytes and the ids of MongoDB.
+the paths of the values whose type the JSON form does not show: an explicit JSON null, and the values that are stored as
+text, such as long numbers, dates, bytes and the ids of MongoDB.
 """
 
 import base64
@@ -62,7 +62,10 @@ def _compress_types(types: _Types) -> str:
 
 
 def restore_types(record: Record, text: str) -> tuple[Record, Schema]:
-    """Return the record of a dead letter as it was, and its schema. Values that a user has replaced stay."""
+    """Return the record of a dead letter with its values in their original types, and its schema.
+
+    `text` is the result of `encode_types`. A value that a user has edited stays as it is if it no longer fits its type.
+    """
     if not text:
         return record, Schema()
     schema, kinds = msgspec.json.decode(zlib.decompress(base64.b64decode(text)), type=_Types)

@@ -21,7 +21,7 @@ T = TypeVar("T")
 TURN_SECONDS = 0.004
 """Seconds that jobs may run before the event loop handles other callbacks; several jobs in a row stay under 10 ms."""
 MIN_CROWD = 10
-"""The number of pipelines in one event loop from which it is faster to run their first steps in lockstep."""
+"""The number of pipelines in one event loop from which `TimeSlice.keep_in_step` makes them alternate."""
 
 
 class StopReason(enum.Enum):
@@ -36,8 +36,8 @@ class JobControl:
     """Interrupts one job when it must stop early.
 
     Attributes:
-        stop_reason: Why the job must stop; None while it may continue. The first reason stays, except that STOP
-            replaces any other.
+        stop_reason: Why the job must stop, or None. The first reason is kept, unless `StopReason.STOP` (stop now)
+            follows.
         shielded: Set by the job while it must not be interrupted. It checks `stop_reason` afterwards.
         waiting: Whether the job is in `wait_interruptibly`.
 
@@ -81,7 +81,7 @@ class JobControl:
             self._cancel_task(anywhere=False)
 
     def force_cancel(self) -> None:
-        """Cancel the job wherever it is. `stop_reason` must be set."""
+        """Cancel the job even if it is not waiting, unless it is `shielded` or closing. `stop_reason` must be set."""
         self._cancel_task(anywhere=True)
 
     async def wait_interruptibly(self, call: Callable[[], Awaitable[T]]) -> T | None:
@@ -122,10 +122,10 @@ class JobControl:
 
 
 class TimeSlice:
-    """The time slice that all jobs of one event loop share. `clock`: monotonic seconds.
+    """Limits how long the jobs of one event loop run before they let other callbacks run. `clock`: monotonic seconds.
 
-    Jobs that gave up their turn continue in order, one per round of the event loop. So many of them take no
-    more time per round than one.
+    A job calls `yield_turn` once `is_over`. Such jobs continue in order, one per round of the event loop, so a round
+    takes no longer with many jobs than with one.
     """
 
     __slots__ = ("_clock", "_started", "_waiters", "pipelines")
@@ -142,10 +142,10 @@ class TimeSlice:
         return self.pipelines >= MIN_CROWD
 
     async def keep_in_step(self) -> None:
-        """Let the other jobs finish the step that this one has finished, if there are many.
+        """Yield to the event loop if it has many pipelines, so that they all finish a step before any begins the next.
 
-        A small job runs much code once. If many jobs run each part in a row, it stays in the caches of the processor,
-        and their commits form one group.
+        A small job runs much code only once. If many jobs run the same part in a row, it stays in the caches of the
+        processor, and their commits can be combined.
         """
         if self.is_crowded:
             await asyncio.sleep(0)

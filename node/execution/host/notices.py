@@ -23,7 +23,7 @@ from state.facts import SinkWrites, merge_fields
 MAX_NOTICE_LENGTH = 300
 """The number of characters after which a notice is cut off."""
 WAIT_EVENT = "a list waits for its server"
-"""The log event of a waiting list. A command prints the `text` of the first one, to explain why nothing happens."""
+"""Logged when a list of targets waits for its server. A command prints the first `text`, to explain the pause."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
 
 
@@ -71,10 +71,13 @@ class JobNotices:
         self.pending.add_notices(JobCounts(schema_changes=(masked,), notices={masked: notice}))
 
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
-        """Note which fields lack a column in a sink, unless an earlier run has done so. See `run_notes`."""
+        """Add to the run's notes which fields have no column in a sink (`missing`), and which have one (`present`).
+
+        The user is told of the fields that are null in every row. Fields that an earlier run has reported are left out.
+        """
         job = self._info.job
         if job.target and job.past and job.past.last_run and job.run_policy.keeps_state_in_sink:
-            return  # the sink remembers no fields for a target, so a fresh container would name them every night
+            return  # the sink remembers no fields for a target, so a fresh container would name them in every run
 
         # Another shard or an earlier attempt may have seen only nulls in a field that has a value here.
         reads_part = job.key.kind != JobKind.SOLO or job.attempt > 1 or bool(job.origin)
@@ -99,7 +102,10 @@ class JobNotices:
         self.add_note(TIMES, names)
 
     def add_note(self, suffix: str, parts: Sequence[str]) -> None:
-        """Add parts to the note with this suffix; see `run_notes`."""
+        """Add parts to a note of the run, which is information for the user but no warning.
+
+        `suffix` is the kind of the note, such as `CHOICES`; see `node.core.protocol.run_notes`.
+        """
         if parts:
             masked = list(map(self._mask_notice, parts))
             self.pending.fields = merge_fields(self.pending.fields, {self._info.stream_name + suffix: masked})
@@ -144,7 +150,8 @@ class JobNotices:
     ) -> None:
         """Raise or resolve an alert about the task, as `PluginContext.alert` describes.
 
-        Thousands of targets may have the same problem, so a target usually adds a warning instead.
+        Thousands of targets may have the same problem. So the job of a target adds a warning instead, unless the alert
+        is critical or resolved, or comes from a change stream.
         """
         if self._info.job.target and not (critical or resolved or self._info.captures_changes):
             self.warn(text)
@@ -193,7 +200,7 @@ class JobNotices:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
 
     def hide_values(self, text: str) -> str:
-        """Remove from a message what a source may quote of the fields that the task hides."""
+        """Mask hidden cursor values and the paths of the source's URLs in a message, if the task hides a field."""
         if not hides_values(self._info.task_spec):
             return text
         return mask_message(text, frozenset(self.hidden_cursors), str(self._info.spec.source))

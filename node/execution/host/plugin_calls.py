@@ -103,15 +103,16 @@ class RequestPermit(Call[bool], name="permit.ask"):
 
 
 class Reservations(msgspec.Struct, frozen=True, kw_only=True):
-    """The reservations that the first requests of a call get. All times are in seconds.
+    """The answer to `RequestReservations`. It may have fewer reservations than were asked for. Times are in seconds.
 
     Attributes:
         now: The time of the answer on the clock of the node that gave it.
         delays: From `now` until each reservation.
         interval: The time between two reservations of the key.
-        retry_after: When the other requests should ask again.
-        is_closed: A rate limit has closed the key.
-        probe: If set, the only reservation is a probe. The key stays closed until `ReportResponse` names this id.
+        retry_after: How long the requests without a reservation should wait before they ask again.
+        is_closed: Whether the key admits no requests for now, because the server has reported a rate limit.
+        probe: If set, the only reservation is for a probe, a request that tests whether the server's limit has ended.
+            The key stays closed until `ReportResponse` names this id.
 
     """
 
@@ -126,7 +127,7 @@ class Reservations(msgspec.Struct, frozen=True, kw_only=True):
 class RequestReservations(Call[Reservations], name="rate.ask"):
     """Reserve times at which requests may be sent under a shared rate limit.
 
-    Without a rate, all requests get a reservation at once, unless the key is closed.
+    Without a rate, all requests get a reservation at once, unless the server has recently reported a rate limit.
 
     Attributes:
         key: The rate key.
@@ -147,7 +148,7 @@ class RequestReservations(Call[Reservations], name="rate.ask"):
 
 
 class ReportResponse(Call[None], name="rate.report"):
-    """Report a response with a rate limit, or the end of a probe. See `Reservations.probe` and `Permit`."""
+    """Report that the server has answered with a rate limit, or that a probe (`Reservations.probe`) has ended."""
 
     key: str
     probe: str
@@ -207,7 +208,7 @@ same text.
 
 
 class RaiseAlert(Call[None], name="alert-raise"):
-    """Raise an alert about a task. `task`: its id."""
+    """Raise an alert about a task, or resolve it if `end` is "now". `task` is the task's id."""
 
     tenant: str
     task: str
@@ -227,13 +228,13 @@ class ReplaceSecret(Call[None], name="secret-replace"):
 
 
 class ReadRotation(Call[RotationRecord | None], name="rotation.read"):
-    """Find the newest successor of a credential on any live node."""
+    """Find on any live node the newest value that has replaced a single-use credential, such as a refresh token."""
 
     key: bytes
 
 
 class StoreRotation(Call[None], name="rotation.store"):
-    """Write the successor of a credential to the disk of this node, and send it to all others."""
+    """Write the new value of a single-use credential to the disk of this node, and send it to all other nodes."""
 
     record: RotationRecord
 
@@ -272,13 +273,13 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     The attributes that are not listed mean the same as in `Task` and `Job`.
 
     Attributes:
-        copied_at: When the last successful run ended.
+        copied_at: When the last successful or partial run ended.
         covered: The ranges that the task has collected.
         dead_letters: The number of dead letters in each stream.
         copied_rows: The number of rows that the last run of each full copy has written.
         created_ms: The submission times that identify the task; see `TaskPast`.
         request: Identifies the copy in place of `created_ms`, if the two addresses of a `collect copy` are compared.
-        load_ms: The `PluginContext.load_time` of the last successful run; 0 if it is unknown.
+        load_ms: The `PluginContext.load_time` of the last successful or partial run; 0 if it is unknown.
         sites: For a task with `sites`, the state at each site that runs it, by the name of the site.
 
     """

@@ -51,7 +51,7 @@ class RateLimiter:
         self._next = clock()
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate. Tokens that were already granted keep their time."""
+        """Change the rate. Calls of `take` that are already waiting keep their time."""
         self._interval = 1 / rate
 
     async def take(self, amount: float = 1) -> None:

@@ -83,7 +83,9 @@ class PluginHost:
     prepared: PreparedParts = field(default_factory=PreparedParts)
     running_targets: RunningTargets = field(default_factory=RunningTargets)
     shared: dict[Hashable, Any] | None = None
-    """The objects that plugins share between jobs. It is None outside a worker, as only a worker has a single tenant.
+    """The objects that plugins share between jobs, such as connection pools.
+
+    It is None outside a worker: other processes serve several tenants, which must share nothing.
     """
 
     @property
@@ -91,7 +93,11 @@ class PluginHost:
         return get_policy(self.network)
 
     def isolate_for(self, job: Job) -> "PluginHost":
-        """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""
+        """Return a host limited to the folders and networks of the job's tenant, without programs or Python code.
+
+        Raises Retryable if the tenant is unknown here, and Permanent if this node cannot isolate it or is no longer a
+        site.
+        """
         if job.policy is None and job.tenant == UPSTREAM:
             raise Permanent("this node is no longer a site, so it does not run the tasks of a main mesh", code="tenant")
         if job.policy is None or self.sandboxes is None:

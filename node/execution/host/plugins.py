@@ -161,8 +161,8 @@ class JobPlugins:
     - `drain_job`: Makes the job commit and stop. It is set for a shard with a remote sink.
     - `is_run_reading`: Tells whether the run is still reading. It is set if another job runs this one, not a steward.
     - `build_bookmark`: Builds the bookmark for a checkpoint. It is set in the same case as `is_run_reading`.
-    - `disposable_state`: The state of user code, if the shard's results may be discarded although nothing has failed.
-    - `source_access`: For a small task, the access to the source that was built once for its whole lease.
+    - `disposable_state`: Holds what user code keeps, so that it can be discarded together with the shard's results.
+    - `source_access`: For a small task, the `PluginAccess` of the source, which all tasks of its lease share.
 
     Args:
         job: The job.
@@ -215,7 +215,7 @@ class JobPlugins:
         return plugins
 
     def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
-        """Let a small task reuse the credentials, field names and source access that its lease has prepared."""
+        """Let a small task reuse the credentials, field names and source access of the first job of its lease."""
         self.source_access = source_access
         self._names = self.info.task_spec, lease._get_names(lease.info.task_spec)  # noqa: SLF001 -- its own class
 
@@ -232,7 +232,7 @@ class JobPlugins:
         return self._time_zones[index]
 
     def drop_time_zones(self) -> None:
-        """Drop the time zones when the job has ended, because they refer back to this object."""
+        """Drop the `JobTimeZones` when the job has ended, to break their reference cycle with this object."""
         self._time_zones.clear()
 
     async def find_sink_owner(self, task: str) -> SinkOwner | None:
@@ -249,7 +249,7 @@ class JobPlugins:
 
     @property
     def binder(self) -> NameBinder:
-        """Binds the names of the task. A job shares it with the plugins that are derived from it."""
+        """The `NameBinder` that matches the task's field names with the source. Derived `JobPlugins` share it."""
         if self._binder is None:
             accept = self.info.suggest_rerun("accept-new")
             self._binder = NameBinder(
@@ -263,7 +263,7 @@ class JobPlugins:
         return self._names[1]
 
     async def raise_held_alerts(self) -> None:
-        """Alert about the tables and columns that were held back since the last call."""
+        """Raise an alert for the new tables and columns that `binder` has kept from the sinks since the last call."""
         for text in self.binder.take_alerts():
             await self.notices.send_alert(text, "acceptance")
 
@@ -310,7 +310,7 @@ class JobPlugins:
         return await plugins.create_source()
 
     async def build_source_access(self) -> PluginAccess:
-        """Read the connection of the source, for all small tasks of a lease. Each still checks its own options."""
+        """Build the source's `PluginAccess` once for all small tasks of a lease. Each still checks its own options."""
         await self.credentials.prefetch_password(self.info.spec.source)
         return self._build_access(self.info.spec.source)
 
@@ -357,7 +357,11 @@ class JobPlugins:
         )
 
     def _add_concurrency(self, context: PluginContext) -> PluginContext:
-        """Give a source its share of `limits.concurrency`, and enough connections. A bulk task has no hint."""
+        """Return the context with the job's share of `limits.concurrency`, and with enough HTTP connections.
+
+        The share comes from `CONCURRENCY_HINT`. Without that hint, a solo job gets the whole limit, and any other job
+        1.
+        """
         limit = self.info.spec.limits.concurrency or 1
         share: int = self.info.job.hints.get(CONCURRENCY_HINT, limit if self.notices.key.kind == JobKind.SOLO else 1)
         per_host = min(max(limit, share), MAX_CONNECTIONS)
@@ -518,7 +522,10 @@ class JobPlugins:
         return transform
 
     def can_discard_transforms(self) -> bool:
-        """Check whether the user's code, if there is any, forgets its rows together with a `disposable_state`."""
+        """Check whether the transforms can run in an attempt that is discarded, without affecting a later one.
+
+        That is so if each is `typed`, or keeps all state of the user's code in a `DisposableState`.
+        """
         for table in self.info.spec.transform:
             plugin_class = self.info.registry.get_transform(str(table["plugin"]))
             if plugin_class.typed:
@@ -563,7 +570,7 @@ class JobPlugins:
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
-        """Build the argument of `Source.collect`. Pass `structs` if all sinks accept structs in place of dicts."""
+        """Build the argument of `Source.collect`. Set `structs` if all sinks accept msgspec structs as records."""
         # The JSON forms of a source with columns can be converted by its schema. Documents have no such schema.
         runs_code = self.info.runs_code
         typed = self.info.has_typed_sinks or (runs_code and not source.columnar)
@@ -606,9 +613,10 @@ class JobPlugins:
     def _apply_site_grants(
         self, host: PluginHost, table: Mapping[str, Any], connection: connections.Connection | None
     ) -> tuple[PluginHost, bool]:
-        """Add what the owner of a site allows a task of the main mesh. Also returns whether the plugin stays isolated.
+        """Return the host with what the site's owner allows this plugin, and whether the plugin stays isolated.
 
-        A program and a third party's driver cannot be confined, but the owner has chosen them.
+        A program, a Python function and a third party's driver cannot be confined, so they are not isolated: the owner
+        has chosen to allow them. Raises Retryable for a program or a function that the owner has not allowed.
         """
         policy = self.info.job.policy or TenantPolicy()
         program = get_program_name(dict(table))
@@ -751,7 +759,11 @@ class JobPlugins:
 
 
 def _complete_since(info: JobInfo, since: Since, sinks: Sequence[SinkTraits]) -> Since:
-    """Tell the source whether it may collect records again. A log would repeat them, even with a key."""
+    """Return `since`, completed with the task's lag settings and whether the source may repeat records (`keyed`).
+
+    It may if all sinks have a key. A sink that `is_log` stores such records twice even then, so with one it may only if
+    the task sets a lag.
+    """
     section = info.spec.incremental
     lag = float(section.lag or 0) if section else 0
     if not has_keys_in_all_sinks(info.spec):

@@ -81,11 +81,14 @@ class PreparedParts:
         return self._connections.ensure_value(key, lambda: PreparedConnection(connection))
 
     def ensure_salt(self, tenant: str, secret: str) -> str:
-        """Return a random salt for the check values of a mask key; see `mask_keys`. It does not depend on the value."""
+        """Return the random salt with which the mask key in this secret is hashed to notice a change; see `mask_keys`.
+
+        It is cached by the name of the secret, and does not depend on its value.
+        """
         return self._salts.ensure_value((tenant, secret), lambda: secrets.token_hex(8))
 
     def ensure_names(self, tenant: str, spec: TaskSpec, registry: PluginRegistry) -> TaskNames:
-        """Return what the task says about fields. Raises CollectError if a transform is unknown or invalid."""
+        """Return the task's `TaskNames`, cached. Raises CollectError if a transform is unknown or invalid."""
         source = registry.get_source(spec.source["plugin"])
         # The sections are compared as text, because Python treats 1, 1.0 and true as equal.
         key = tenant, source, msgspec.json.encode((spec.transform, spec.streams, spec.sink))

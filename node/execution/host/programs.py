@@ -84,7 +84,10 @@ def check_release(release: ConnectorRelease) -> None:
 
 
 def check_pinned_release(release: ConnectorRelease) -> None:
-    """Raise ValueError unless the release can be a setting. Without pins, each node would choose its own versions."""
+    """Raise ValueError unless the release is valid and has pins, as it must to be stored in the mesh's settings.
+
+    Without pins, each node would choose its own versions.
+    """
     check_release(release)
     if not release.pins:
         raise ValueError("pins is empty; `collect connectors install` finds and stores them")
@@ -167,7 +170,11 @@ class Programs(Mapping[str, Program]):
         return ConnectorStatus(name=name, node=node, state=state, packages=versions)
 
     def list_offers(self) -> frozenset[str]:
-        """List the programs as `get_program_name` names them, and the functions with the digests of their code."""
+        """List the names with which this node tells the mesh what it can run.
+
+        They cover its programs, as `get_program_name` names them, its uploaded code, and its Python functions with the
+        digests of their code.
+        """
         names = self.find_executables()
         with_components = (name for name in names if (program := self.get(name)) and program.allows_components)
         offers = [*names, *(name + COMPONENTS_SUFFIX for name in with_components), *self.code.list_offers()]
@@ -187,7 +194,10 @@ def read_installation(environment: Path) -> Installation:
 
 
 def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list[CheckedSpec]":
-    """Check the `config` of connectors as a submit does, for a command without a mesh. Raises InvalidSpec."""
+    """Check the `config` of connectors as a submit does, for a command without a mesh.
+
+    Returns `tasks` unchanged, or raises InvalidSpec.
+    """
     for task in tasks:
         if any("program" in table for table in (task.spec.source, *task.spec.sink)):
             from node.spec.connector_config import check_connector_config, list_connector_tables

@@ -54,7 +54,7 @@ def slice_records(records: Sequence[Record], count: int) -> Sequence[Record]:
 
 
 def list_cursor_values(records: Sequence[Record], field: str) -> list[Any]:
-    """Return values of a field that include its highest one."""
+    """Return values of a field among which is its highest. For Arrow columns, most others may be left out."""
     if not isinstance(records, Columns) or field not in records.table.column_names:
         return get_column(records, field)
     from collect_node.plugin.arrow import list_maximum_candidates

@@ -103,7 +103,10 @@ def build_roots(config: "Config") -> FolderRoots:
 
 
 def _find_backup_folder(config: "Config") -> Path | None:
-    """Return the backup folder if it is inside a root. Tasks check every private path, and a share might hang."""
+    """Return the backup folder if it is inside a root and so must be hidden from tasks; otherwise None.
+
+    Tasks resolve every hidden path on each access, so listing a network share needlessly could make them hang.
+    """
     if not config.backup.url or "://" in config.backup.url:
         return None
     folder = Path(config.backup.url).resolve()
@@ -133,11 +136,11 @@ def fingerprint_folder(path: Path) -> str:
 def fingerprint_shared_folder(path: Path, previous: str = "") -> str:
     """Identify a folder that is declared `shared` on several hosts, by the id in its marker file.
 
-    The first node writes the marker. A host that has not mounted the share sees another marker, or none. If
-    nobody can write to the folder, the declaration alone counts.
+    The first node writes the marker. A host that has not mounted the share sees another marker, or none. If there is no
+    marker and none can be created, the result is `UNMARKED`.
 
-    A damaged marker is repaired with `previous`, the id that this node read from it last, because existing tasks
-    refer to the folder by that id. Raises OSError if the marker can be neither read nor repaired.
+    A damaged marker is repaired with `previous`, the id that this node read from it last, because existing tasks refer
+    to the folder by that id. Raises OSError if the marker can be neither read nor repaired.
     """
     marker = path / MARKER
     try:
@@ -178,7 +181,10 @@ def _create_marker(marker: Path) -> None:
 
 
 def _repair_marker(marker: Path, root_id: str) -> str:
-    """Write the id in place and under a lock, so that nodes that start together all end up with the same id."""
+    """Write `root_id` into a damaged marker, unless another node has just repaired it. Return the id that it holds.
+
+    It writes in place and under a lock, so that nodes that start together all end up with the same id.
+    """
     with os.fdopen(open_descriptor(marker, os.O_RDWR | NO_FOLLOW), "r+b") as file:
         lock_file(file.fileno())
         if repaired := _parse_marker(file.read()):

@@ -1,4 +1,7 @@
-"""Lets one job at a time spend a single-use credential, and keeps its successor; see `node.security.rotations`."""
+"""Lets one job at a time use a single-use credential, such as a refresh token, and stores its *successor*.
+
+The successor is the value that the server issues in its place. See `node.security.rotations`.
+"""
 
 import asyncio
 import contextlib
@@ -22,7 +25,7 @@ from state.storage.cipher import Cipher, Undecryptable
 ROTATION_EVENT = "a server has replaced a token"
 """A command prints the field `text` of this log event at once, so that the user sees it even if the command fails."""
 MAJORITY_WAIT = 5.0
-"""Seconds after which a lock without a majority is given up."""
+"""Seconds for which a job tries to lock the credential in the mesh while no majority of the nodes answers."""
 FILE_LOCK_INTERVAL = 0.02
 """Seconds between two attempts to lock the file."""
 
@@ -32,7 +35,9 @@ _unsaved: dict[bytes, RotationRecord] = {}
 
 
 class JobRotation:
-    """The `Rotation` that a plugin gets: it locks, reads and stores the successor of a single-use credential.
+    """The `Rotation` that a plugin gets. It locks a single-use credential, and reads and stores its successor.
+
+    The successor is the value that the server issues in its place, such as the next refresh token.
 
     Args:
         stated: The credential as the task states it.

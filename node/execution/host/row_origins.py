@@ -1,4 +1,7 @@
-"""What a job knows of the origin of an upsert's rows. `node.execution.pipeline.provenance` has the rules."""
+"""What a job knows of where the rows in an upserted table have come from, which decides if `on_delete` is safe.
+
+`node.execution.pipeline.provenance` has the rules.
+"""
 
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -32,7 +35,8 @@ class SourceFindings:
     """What the job that plans a stream has seen of its source.
 
     Attributes:
-        rewind: The id of the warning that the source went back; "" if there is none.
+        rewind: The id of the warning that the source's highest cursor value is below the task's cursor; "" if there
+            is none.
         lacks_cursor: Whether neither a stored cursor nor a column of the copy can be compared with the source.
         highest: The highest cursor value in the source.
         server: Digests of the database's id, of its address and of the running server. Each is "" if it is unknown.
@@ -46,7 +50,9 @@ class SourceFindings:
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the runs of an upsert pass on about the rows in its table.
+    """Where the rows in an upserted table have come from. It decides whether `on_delete` may remove rows.
+
+    It is stored in the task's identity in the sink, and each run passes it on to the next.
 
     Attributes:
         name: The name under which a command has written the rows, for `node.copy.twins`.
@@ -56,10 +62,10 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         server: The digests that identify the source's server. Only runs with `on_delete` ask for them.
         has_cursor: An incremental run has written rows.
         has_untracked_rows: A run has written rows whose keys the sink may not have recorded.
-        has_deleted: A run has had `on_delete`.
-        first_sweep: The first incremental run with `on_delete`.
+        has_deleted: A run has had `on_delete`, whether or not it has removed a row.
+        first_sweep: The id of the first incremental run with `on_delete`.
         doubts: The open doubts about the rows, each with the id by which the user dismisses it.
-        hold: The count that has raised the doubt "emptied".
+        hold: The count of missing rows that has caused the doubt "emptied".
         deleted_keys: Days since 1970 -> the digests of the keys that were deleted then.
 
     """

@@ -1,6 +1,6 @@
 """Tells the node for which targets a worker calls a function, so that a crash costs only the target that causes it.
 
-`node.execution.workers.crashed_targets` judges the crashes, and gives its verdicts to the next job as hints.
+`node.execution.workers.crashed_targets` finds that target, and names it and the suspected ones in the next job's hints.
 """
 
 import asyncio
@@ -36,7 +36,11 @@ class RunningTargets:
 
     @contextlib.asynccontextmanager
     async def track_target(self, info: JobInfo, target: str) -> AsyncIterator[None]:
-        """Run a target in the block. A suspect runs alone. Raises Permanent for one that crashes its process."""
+        """Tell the node that a source's function runs for this target during the block.
+
+        A target that was running during an earlier crash waits until it can run alone. Raises Permanent for a target
+        that has crashed a worker on its own.
+        """
         if self._report is None or not TRAITS[info.source].runs_function:
             yield
             return

@@ -57,7 +57,10 @@ class TenantRules(NetworkRules):
 
 
 class AssignmentRules(TenantRules):
-    """The network rules of an assigned task at a site. Even a public address must be in a network that it allows."""
+    """The network rules of a task that is assigned to a site.
+
+    Even a public address must be in one of the networks that the owner of the site has listed.
+    """
 
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
         super().__init__(node, tenant, networks)
@@ -74,7 +77,10 @@ class AssignmentRules(TenantRules):
 
 
 class GrantedRules(NetworkRules):
-    """Allows every address except those that the node denies, and those at which clouds serve credentials."""
+    """The network rules for the servers of a connection or a proxy that the node trusts.
+
+    They allow every address except those that the node denies, and those at which clouds serve credentials.
+    """
 
     def find_block_reason(self, address: str) -> str | None:
         if is_metadata_address(address):
@@ -83,9 +89,9 @@ class GrantedRules(NetworkRules):
 
 
 class ConnectionRules(NetworkRules):
-    """The rules for a plugin that uses a named connection. `usual`: the rules of the task.
+    """The network rules for a plugin that uses a named connection. `usual`: the rules that the task has otherwise.
 
-    Pools are kept by their rules, so no other task shares them.
+    Connection pools are looked up by their rules, so a task without this connection cannot use its pools.
     """
 
     def __init__(self, usual: NetworkRules, node: NetworkRules, connection: Connection) -> None:
@@ -120,9 +126,10 @@ class ConnectionRules(NetworkRules):
         return self._own if self._is_own_endpoint(host, port) else self._usual
 
     async def check_request(self, url: "URL") -> None:
-        """Keep placeholders, links and redirects below the connection's URL.
+        """Raise Permanent if a placeholder, a link or a redirect leads to the connection's server, but outside its URL.
 
-        They also may not use the grant of the SSH server, or reach other pages of the sign-in server through its grant.
+        The connection may also reach an SSH server and a sign-in page. Any other request to their hosts must pass the
+        task's usual rules.
         """
         from yarl import URL
 
@@ -220,7 +227,10 @@ class Sandbox(NamedTuple):
 
 
 class Sandboxes:
-    """The sandboxes of one process. Rules apply when a connection opens, so each rule set needs its own connections."""
+    """Caches the folders, network rules and HTTP sessions of each tenant, connection and proxy in one process.
+
+    Rules are checked only when a network connection opens, so each set of rules needs its own sessions.
+    """
 
     def __init__(self, roots: FolderRoots, network: NetworkRules) -> None:
         self._roots = roots
@@ -243,7 +253,10 @@ class Sandboxes:
         return self._sandboxes[key]
 
     def ensure_proxy_sessions(self, usual: NetworkRules, proxy: TaskProxy) -> SessionPool:
-        """Return the HTTP sessions that connect only to this proxy. `usual`: the source's rules without it."""
+        """Return the HTTP sessions that connect only to this proxy.
+
+        `usual` holds the network rules that the source would have without the proxy.
+        """
         key = usual, proxy
         if key not in self._sandboxes:
             rules = ProxyRules(usual, self._network, proxy)

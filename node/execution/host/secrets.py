@@ -130,7 +130,10 @@ class Secrets:
         return self.folder.parent / "connectors" / ".rotated" / digest[32:48].hex(), Cipher((digest[:32],))
 
     def replace_value(self, name: str, value: str) -> None:
-        """Keep the value that a connector has rotated, on this host. The node shares it later. Raises OSError."""
+        """Store on this host the value with which a connector has replaced a secret. Raises OSError.
+
+        A secret in a file is marked for the node to send to the others. One from an environment variable is not.
+        """
         assert self.folder is not None
         if original := self._environment.get(VARIABLE_PREFIX + name):
             path, cipher = self._locate_rotated_value(name, original)

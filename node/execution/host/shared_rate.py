@@ -1,4 +1,7 @@
-"""Waits for the rate tokens and concurrency permits that tasks share. `node.services.resources` grants them."""
+"""Waits for the reservations and concurrency permits of a rate key. `node.services.resources` grants them.
+
+A key is *closed* while it admits no requests, because the server has reported a rate limit.
+"""
 
 import asyncio
 import contextlib
@@ -27,9 +30,9 @@ from node.execution.host.plugin_context import Unlimited
 from node.problems import Refused
 
 MAX_LATENESS = 0.1
-"""Seconds by which a request may be late for its token. After that it asks again, so that requests do not bunch up."""
+"""Seconds by which a request may be late for its reservation. Later it asks again, so that requests do not bunch up."""
 MAX_HARMLESS_LATENESS = 1.0
-"""Seconds by which a request may be late for its token if too few are waiting to matter at the key's rate."""
+"""Seconds by which a request may be late for its reservation if too few are waiting to matter at the key's rate."""
 LIMITS_TTL = 1.0
 """Seconds for which a process remembers which limits a key has."""
 MAX_KEY_CLIENTS = 1000
@@ -37,11 +40,11 @@ RETRY_DELAY = 0.2
 RENEWAL_INTERVAL = 1.0
 """Seconds between the renewals of a permit."""
 GRANT_TIMEOUT = 20.0
-"""Seconds to keep trying while no node grants tokens. Then the attempt fails, so that the task shows why."""
+"""Seconds to keep trying while no node grants reservations. Then the attempt fails, so that the task shows why."""
 MAX_WAIT_IN_PLACE = 2.0
-"""Seconds for which a request waits for a closed key. For a longer wait the attempt ends, which frees its place."""
+"""Seconds for which a request waits after the server's rate limit. Then the attempt ends, so that other jobs run."""
 CLOSED_KEY_TIMEOUT = 86_400.0
-"""Seconds without progress after which a shard stops waiting for a closed key, as for a rate limit of its own."""
+"""Seconds without progress after which a shard stops waiting for the rate limit of its key's server to end."""
 CLOSED_KEY = ", which is closed because the server has reported a rate limit"
 BACKGROUND_PRIORITY = -1
 """The priority of the requests of a task that never ends. It is low, because a new task would otherwise wait for ever.
@@ -74,7 +77,7 @@ class _Reservation(NamedTuple):
 
 
 class KeyClient:
-    """Asks the node about one key for all jobs of a process. Requests of the same turn of the loop share a call."""
+    """Asks the node about one rate key for all jobs of a process. Requests in one round of the loop share a call."""
 
     def __init__(self, ask: Ask, key: str) -> None:
         self.ask = ask
@@ -107,7 +110,7 @@ class KeyClient:
             self._reading_limits = None
 
     def request_reservation(self, kind: _ReservationKind) -> Awaitable[_Reservation]:
-        """Ask for one reservation. The result raises Refused."""
+        """Ask for one reservation. Awaiting the result raises Refused if the node refuses the call."""
         if kind not in self._unsent:
             self._unsent[kind] = []
             call = asyncio.create_task(self._send_requests(kind))
@@ -136,7 +139,10 @@ class KeyClient:
                 reservation.set_result(_Reservation(None if delay is None else answered_at + delay, answer))
 
     def _convert_time(self, answered_at: float, sent_at: float) -> float:
-        """Convert the time of an answer to this host's clock. An answer that was held up then delays no reservation."""
+        """Convert the time of an answer from the clock of the answering node to this host's clock.
+
+        It uses the offset of the fastest answer so far, so that an answer that was held up delays no reservation.
+        """
         is_other_clock = answered_at + self._clock_offset < sent_at
         offset = read_boottime() - answered_at
         if is_other_clock or offset < self._clock_offset:
@@ -145,7 +151,7 @@ class KeyClient:
 
 
 def ensure_key_client(clients: dict[str, KeyClient], ask: Ask, key: str) -> KeyClient:
-    """Return the client of a key from `PluginHost.key_clients`."""
+    """Return the client of a rate key from `clients`, or add a new one. Too many clients evict the oldest."""
     if key not in clients:
         if len(clients) >= MAX_KEY_CLIENTS:
             del clients[next(iter(clients))]
@@ -158,8 +164,8 @@ class _Request:
     """One request to the server.
 
     Attributes:
-        probe: The id of the probe, if this request tests whether a closed key may open again.
-        waited: The seconds that it has waited for a closed key.
+        probe: The id of the probe, if this request tests whether the rate limit that the server reported has ended.
+        waited: The seconds that it has waited for such a rate limit to end.
 
     """
 
@@ -171,7 +177,8 @@ class _Request:
 class SharedRate:
     """The `Budget` of a shard whose rate and concurrency are shared with other tasks through a rate key.
 
-    While a rate limit has closed the key, `take` and `acquire_permit` raise a Retryable that uses up no attempt.
+    After the server has reported a rate limit, `take` and `acquire_permit` wait up to `MAX_WAIT_IN_PLACE`. Then they
+    raise a Retryable that uses up no attempt.
 
     Args:
         client: The process's client for the key.
@@ -202,7 +209,10 @@ class SharedRate:
 
     @contextlib.asynccontextmanager
     async def acquire_permit(self) -> AsyncIterator[Permit]:
-        """Acquire a permit and a token. The token comes last, because waiting after it would bunch up requests."""
+        """Hold a concurrency permit during the block, and wait for a reservation before it begins.
+
+        The reservation comes last, because any wait after it would bunch up requests.
+        """
         await self._shard_budget.take(1)
         limited, rated = await self._client.read_limits()
         if not (limited or rated or self._rate):
@@ -293,7 +303,7 @@ class SharedRate:
         return max(MAX_LATENESS, interval / 2)
 
     def _count_closed_wait(self, request: _Request, wait: float) -> None:
-        """Raise Retryable if the wait is too long to keep the place for it."""
+        """Count a request's wait for the server's rate limit. Raises Retryable beyond `MAX_WAIT_IN_PLACE`."""
         request.waited += wait
         if request.waited > MAX_WAIT_IN_PLACE:
             raise Retryable(

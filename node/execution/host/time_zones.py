@@ -109,7 +109,7 @@ class JobTimeZones(TimeZones):
 
     @property
     def record(self) -> ZoneRecord:
-        """What the identity of the task must hold, after `choose_zones`."""
+        """The zones to store in the task's identity in the sink. It is `NO_RECORD` before `choose_zones`."""
         if self._record is None or self._record == NO_RECORD:  # only this very object is left out of the JSON
             return NO_RECORD
         return self._record
@@ -134,7 +134,7 @@ class JobTimeZones(TimeZones):
         return await self.find_source_zone()
 
     async def find_zones(self) -> TableZones:
-        """Return the zones, and read their record from the sink unless the job has done so."""
+        """Return the time zones of the table. The first call may connect to the sink and the source to learn them."""
         if self._record is not None:
             return self._record.zones
 
@@ -196,7 +196,10 @@ class JobTimeZones(TimeZones):
         return TableZones(source, UTC if keeps_instants else source, self._sink_server)
 
     def _stores_instants_as_local_times(self) -> bool:
-        """Check whether the sink has no other column for an instant, as in MySQL. There only UTC may be exact."""
+        """Check whether the sink stores a timestamp with a zone in a column without one, as MySQL does.
+
+        In a zone with daylight saving time, two instants could then get the same value.
+        """
         if not (self._info.spec.sink and self._info.get_sink_traits(self._index).has(Verifiable)):
             return False
         sink, options = self._plugins.read_sink_options(self._index)
@@ -204,7 +207,10 @@ class JobTimeZones(TimeZones):
         return column is not None and column.type.kind == "datetime"
 
     def _review_record(self, stored: ZoneRecord, history: SinkHistory) -> ZoneRecord:
-        """Compare the recorded zones with those of the servers, and choose the run that tells of a difference."""
+        """Return the stored record, updated with whether the servers now have other zones. The table keeps its zones.
+
+        If they differ, `kept` names the run that warns of it, so that the user is not warned in every run.
+        """
         job = self._info.job
         if job.past is None or job.key.kind == JobKind.PUBLISH or job.replay:
             return stored
@@ -242,7 +248,10 @@ class JobTimeZones(TimeZones):
             )
 
     async def _adopt_mirrored_tables(self, history: SinkHistory) -> None:
-        """Let a new change stream keep the zones in which other jobs have filled its tables. It has one record."""
+        """Let a new change stream take the zones in which other tasks have filled its sink tables.
+
+        A change stream records one set of zones for all its tables, so the first table with other zones decides.
+        """
         plugins = self._plugins
         table = self._info.spec.sink[self._index]
         if not (self._info.captures_changes and has_placeholder(table) and get_traits(table).has_dialect):
@@ -299,7 +308,10 @@ def _get_zone(zones: TableZones, use: ZoneUse) -> str:
 
 
 def _read_record(history: SinkHistory) -> ZoneRecord | None:
-    """Return the zones that this task, or else another one, has recorded for a table. None means a new table."""
+    """Return the zones that this task, or else another one, has recorded for a table.
+
+    A table that was written without such a record gets `NO_RECORD`, which means UTC. None means a new table.
+    """
     for identity in (history.identity, *history.others.values()):
         with contextlib.suppress(msgspec.DecodeError):
             record = msgspec.json.decode(identity, type=_StoredIdentity).time_zones

@@ -8,7 +8,7 @@
     trial              reads the first records of a source, without a sink
     trial_job          builds the job that `trial` runs
     health_check       repeats the first request of a task, to see whether its server is up
-    choices            what a source chooses, for `--save` and the task that it writes
+    choices            the options that a source chooses by itself, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy
     sink_changes       takes over, rolls back or cleans up the destinations that an inspection finds
     source_identity    decides when two jobs read the same source, and so share a bookmark
@@ -19,7 +19,7 @@
     stale_copies       finds the copies of tables that the source has dropped
     missing_rows       applies `on_delete` to a run with a cursor, by comparing keys
     deleted_keys       remembers the keys that `on_delete` has removed, in case the source has them again
-    weekly_runs        checks a full run with `on_delete` against the command that fills its table with a cursor
+    full_sweeps        checks a full run with `on_delete` against its twin, which fills the table with a cursor
     source_keys        lists the keys of a source, as they are after the transforms
     steps              runs SQL and programs after a run was published
     sink_server        runs a sink for a job on another node

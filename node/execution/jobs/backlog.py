@@ -44,7 +44,7 @@ class BacklogJob(JobCall[dict[str, int]]):
 async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, int]:
     """Count the unread records of each stream. Raises the errors of the source.
 
-    One of several streams that cannot be read counts as 1, so a run reports it.
+    If one of several streams has a permanent error, it counts as 1, so that a run starts and reports the error.
     """
     async with plugins.open_source() as source:
         log = require_capability(source, ReadsOffsets)

@@ -1,4 +1,4 @@
-"""Finds out what a source chooses, so that `--save` can write it down and the saved task can continue the command.
+"""Finds the options that a source chooses by itself, so that the task written by `--save` can continue the command.
 
 The saved task states options that the command has left open, so it would count as another source. It continues the
 command's bookmark if the source, without these options, chooses exactly them. The bookmark then remembers that.

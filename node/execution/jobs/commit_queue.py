@@ -20,10 +20,10 @@ MAX_GROUP_RECORDS = 20_000
 MAX_LINGER = 0.1
 """Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
 MAX_SMALL_TASK_WAIT = 0.2
-"""Seconds for which a group waits for the tasks that are still reading. Its own tasks keep their places so long."""
+"""Seconds for which a group waits for the tasks that are still reading. Its own jobs occupy the node meanwhile."""
 SMALL_TASK_POLL_INTERVAL = 0.02
 MIN_EARLY_GROUP = 16
-"""The size from which a group does not wait for the sink's `commit_interval`, if no other task is still reading."""
+"""The number of commits from which a group does not wait for the sink's `commit_interval`, if no task is reading."""
 IDLE_ROUND = 0.0003
 """Seconds below which a round of the event loop counts as idle, so that a group stops waiting for more commits."""
 
@@ -140,7 +140,10 @@ class _CommitQueue:
         return len(self._waiting) >= MAX_GROUP_TASKS or records >= MAX_GROUP_RECORDS
 
     async def _linger_while_busy(self) -> None:
-        """A transaction costs as much CPU time as several small jobs, so let the jobs that can run go first."""
+        """Wait up to `MAX_LINGER` while other jobs keep the event loop busy, so that their commits join this group.
+
+        That pays because a transaction costs as much CPU time as several small jobs.
+        """
         deadline = time.monotonic() + MAX_LINGER
         while 0 < len(self._waiting) < MAX_GROUP_TASKS and (began := time.monotonic()) < deadline:
             await asyncio.sleep(0)

@@ -121,7 +121,10 @@ class JobFailure(msgspec.Struct, frozen=True):
 
 
 def find_blamed_plugin(step: JobStep) -> tuple[str, str]:
-    """Return the side and the plugin for the `Fault` of an error in this step. Both are "" unless it has a side."""
+    """Return `(side, plugin name)` for the `Fault` of an error in this step. The side is "source" or "sink".
+
+    Both are "" for any other step, and for the buffer of a site.
+    """
     if step.role in ("source", "sink") and step != _BUFFER_STEP:
         return step.role, step.name
     return "", ""

@@ -71,7 +71,7 @@ async def plan_shards(run: JobRun) -> JobReport:
 
 
 async def take_over_foreign_sink(plugins: JobPlugins, codes: Sequence[str]) -> None:
-    """If planning has found a sink that another task wrote, try to continue the `collect copy` that wrote it.
+    """If the job has met a sink that another task wrote, try to continue the `collect copy` that wrote it.
 
     The job still fails with its errors, unless the node replaces its run.
 
@@ -106,7 +106,7 @@ async def skip_job(run: JobRun) -> JobReport:
 
 
 async def warm_plugins(run: JobRun) -> JobReport:
-    """Load the plugins for an upcoming run, and let the source prepare. The run reports any error."""
+    """Load the plugins for an upcoming run, and let the source prepare. That run reports their errors."""
     plugins = run.plugins
 
     async def load_plugins() -> None:

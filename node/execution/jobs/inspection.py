@@ -109,7 +109,10 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
     @property
     def mode(self) -> str:
-        """What a run does to the rows. A sink that is no log and cannot replace, such as Redis, overwrites by key."""
+        """The write mode that a run has in effect: "upsert", "append" or "replace".
+
+        A sink with rows that is no log and cannot replace, such as Redis, overwrites by key, and so counts as "upsert".
+        """
         if not self.is_log and (self.upserts or (self.content.has_records and not self.can_replace)):
             return "upsert"
         return "append" if self.keeps_rows or not self.can_replace else "replace"
@@ -168,7 +171,7 @@ class Inspection(msgspec.Struct):
 
 
 class InspectJob(JobCall[Inspection], kw_only=True):
-    """Describe the streams and their destinations. It changes nothing; for that, see `sink_changes`.
+    """A job that describes the streams of a source and their destinations. It changes nothing, unlike `SinkChange`.
 
     Attributes:
         estimate: Estimate the number of rows in each stream, if there are several.
@@ -181,7 +184,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
         bookmarks: Read the bookmarks, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
         request: The `TaskIdentity.request` by which the command recognises its own earlier calls.
         replaced: The streams whose copies the earlier runs have replaced.
-        earlier_plans: See `EndpointSource.earlier_plans`.
+        earlier_plans: The plans that the streams had in earlier runs, by name; see `EndpointSource.earlier_plans`.
         needs_rows: The streams for which an empty input is an error.
         first_request: Only send the first request of a run without a cursor; see `ChecksFirstRequest`.
             `streams` then saves planning them again, which may cost a request for each.
@@ -309,7 +312,10 @@ class TaskInspector:
 
     @contextlib.contextmanager
     def _skip_faulty_table(self, name: str) -> Iterator[None]:
-        """Leave out a table whose destination cannot be opened. The run meets the same error, and reports it."""
+        """Suppress a `TableError` in the block, and remember it. The run meets the same error, and reports it.
+
+        The inspection raises it only if no other table could be inspected.
+        """
         try:
             with blame_table(name):
                 yield

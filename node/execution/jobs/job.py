@@ -140,7 +140,10 @@ class JobRun:
         return DoneReport(**self.job.report_header, result=msgspec.to_builtins(result))
 
     def describe_session_end(self, *, has_finished: bool) -> DoneReport | StoppedReport:
-        """Return the last report of a job that has served a session. Its time limit ends it without a failure."""
+        """Return the last report of a job that has answered the requests of another node.
+
+        It is a success if `has_finished`. Otherwise the job counts as stopped, not failed, even after its time limit.
+        """
         return self.describe_success() if has_finished else StoppedReport(**self.job.report_header)
 
     def describe_early_stop(self) -> StoppedReport | FailedReport:

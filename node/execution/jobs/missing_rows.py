@@ -61,10 +61,10 @@ _REASONS: dict[Doubt, str] = {
 
 
 def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
-    """Check whether a full run must keep its sink from deleting the rows that it has not seen.
+    """Check whether a full run with `on_delete` must keep its sink from deleting the rows that it has not seen.
 
-    That is so if runs with a cursor have filled the table, and it has a doubt, or rows from before a moving window.
-    Call `review_unseen_rows` first.
+    That is so if runs with a cursor have filled the table, and either it has a doubt, or a filter depends on the time
+    of the run and so hides older rows. Call `review_unseen_rows` first, which updates the doubts.
     """
     if not _follows_cursor_runs(plugins, index):
         return False
@@ -72,7 +72,10 @@ def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
 
 
 async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
-    """Apply `on_delete` before a run is published, or say why rows stay. The sink must be verified."""
+    """Apply `on_delete` before a run is published, or warn why rows stay. Call `verify_sink` first.
+
+    A run that compares keys deletes the rows here. Any other leaves that to the publication; see `review_unseen_rows`.
+    """
     info = plugins.info
     if not deletes_rows(info.spec.sink[index]):
         return
@@ -84,7 +87,11 @@ async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, count
 
 
 async def review_unseen_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
-    """Count the rows that the publication of a full run would delete, and warn if they must stay."""
+    """Count the rows that publishing a full run would delete, update the table's doubts, and warn if the rows stay.
+
+    This applies only to a table that runs with a cursor have filled. It shuts the sink down, and may write its
+    identity.
+    """
     info = plugins.info
     deletes_unseen_rows = _follows_cursor_runs(plugins, index) and not (counts.dead or info.job.has_failed_shards)
     if deletes_unseen_rows and not _has_window(info):
@@ -145,7 +152,7 @@ class _KeySweep:
             await self._sink.shutdown()  # its connection may be broken; the publication opens another
 
     async def review_unseen_rows(self, written: int) -> None:
-        """Update the doubts before a full run is published. The run has `written` rows."""
+        """Update the doubts before a full run is published. `written` is the number of rows that it has written."""
         await self._sink.shutdown()  # the pool may have no second connection
         if can_delete_by_key(self._info, self._index):
             await self._review_unseen_keys(written)
@@ -153,7 +160,10 @@ class _KeySweep:
             await self._review_replacement(written)
 
     async def _review_replacement(self, written: int) -> None:
-        """Review a sink that knows no keys, such as a lake. It replaces all its rows by those of this run."""
+        """Update the doubts about a sink that cannot delete by key, such as a lake table, and warn if there are any.
+
+        Such a sink applies `on_delete` by replacing all its rows with the `written` rows of this run.
+        """
         added_id = build_dismissal_id([self._place, "added-rows"])
         is_confirmed = added_id in list_dismissed(self._info)
         if (
@@ -243,7 +253,10 @@ class _KeySweep:
                     await self._delete_rows(sets, missing)
 
     async def _report_returned_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> None:
-        """Warn once if rows that `on_delete` removed are back in the source, and no run has copied them again."""
+        """Warn if rows that `on_delete` removed are back in the source, and no run has copied them again.
+
+        Their keys are then dropped from the stored record of deleted keys, so the warning is given once.
+        """
         deleted = DeletedKeys(self._provenance.deleted_keys)
         returned = await deleted.find_digests(sets.spell_keys(present))
         if not returned:
@@ -265,7 +278,11 @@ class _KeySweep:
         await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
 
     async def _count_deletes(self, sets: "KeySets", missing: "Spill", stored: "Spill") -> DeleteCount:
-        """Count the rows that would be deleted. In a shared table, many missing rows belong to other writers."""
+        """Count the rows that would be deleted, and the rows that are stored.
+
+        In a shared table, many missing rows belong to other writers. These are left out only if the deletes may
+        otherwise be held back as too many, because that takes another read of the keys.
+        """
         counted = DeleteCount(missing=missing.rows, stored=stored.rows)
         if not may_hold(self._provenance, counted, self._info.spec.expect):
             return counted
@@ -293,7 +310,7 @@ class _KeySweep:
         return [(scope.value, *key) for key in keys] if scope else keys
 
     async def _may_delete(self, counted: DeleteCount) -> bool:
-        """Decide whether the missing rows may go, and warn if not."""
+        """Update the stored doubts with this count, and return whether the missing rows may be deleted. Warn if not."""
         await self._review_hold(counted)
         if self._provenance.doubts:
             self._warn_of_doubts(format_count(counted.missing, "row") if counted.missing else "the rows")
@@ -334,7 +351,8 @@ class _KeySweep:
     async def _offer_unknown_rows(self, sets: "KeySets", missing: "Spill", kept: KeptRows) -> KeptRows:
         """Warn of the `kept` rows that no job has written, or delete them if that is confirmed. Returns what stays.
 
-        The sink forgets the key of a deleted row. So one that a restore brings back looks like one inserted by hand.
+        Somebody may have inserted them by hand, or a restore may have brought them back. The two look alike, because
+        the sink forgets the key of a deleted row.
         """
         sink = require_capability(self._sink, DeletesByKey)
         left = sets.create_set()

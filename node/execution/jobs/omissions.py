@@ -52,7 +52,7 @@ class OmissionsJob(JobCall[Differences]):
 
 
 async def list_omission_warnings(info: JobInfo, source: Source) -> list[str]:
-    """Warn of the tables that the task selects, and that its source cannot read."""
+    """Return a list with one warning about the selected tables that the source cannot read; `[]` if there are none."""
     if not isinstance(source, OmitsTables):
         return []
     reasons = _select_tables(info, await source.list_unreadable_tables())
@@ -108,7 +108,10 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
 
 
 async def _match_other_schemas(plugins: JobPlugins, patterns: Sequence[str]) -> dict[str, list[str]]:
-    """Return `Differences.other_tables` for a source that reads only the default schema."""
+    """Map each pattern to the tables that it matches in other schemas, for `Differences.other_tables`.
+
+    The result is empty unless the source reads only the default schema.
+    """
     spec = plugins.info.spec
     own = spec.source.get("schema", "")
     if not (patterns and own in DEFAULT_SCHEMAS and has_schemas(spec.source)):

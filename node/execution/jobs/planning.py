@@ -39,6 +39,7 @@ from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.full_sweeps import compare_with_twin_cursor
 from node.execution.jobs.merged_tables import check_merged_tables
 from node.execution.jobs.omissions import report_omitted_tables
 from node.execution.jobs.shard_size import choose_shard_bytes
@@ -47,7 +48,6 @@ from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_st
 from node.execution.jobs.source_keys import identify_source_server
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
-from node.execution.jobs.weekly_runs import compare_with_nightly_cursor
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.owner_names import insert_owner_name
@@ -138,7 +138,10 @@ class RunPlanner:
         return plan
 
     async def _bind_combined_streams(self, source: Source) -> None:
-        """If several streams are collected as one, check the names, and record the tables for the shards."""
+        """For a run with one stream, check the task's field names against the source.
+
+        If that stream combines several tables, also record their names for the shards.
+        """
         binder = self._plugins.binder
         if source.captures_changes:  # its shard does that
             return
@@ -184,7 +187,10 @@ class RunPlanner:
         return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
 
     def _skip_appended_stream(self, stream: StreamPlan) -> StreamPlan:
-        """In a retry, leave out a stream that the retried run has appended, unless it has started over since."""
+        """In a retry, mark a stream as succeeded if the retried run has appended all its rows, so they are not doubled.
+
+        Any other stream is returned unchanged, and so is one that has started over since.
+        """
         job = self._info.job
         is_published = job.hints.get(PUBLISHED_STREAMS_HINT, {}).get(stream.name) == stream.generation
         if is_published and not stream.status and appends_all_rows(self._info, stream):
@@ -286,7 +292,10 @@ class RunPlanner:
     async def _report_missing_stream(
         self, name: str, state: StreamState | None, *, configured: bool
     ) -> list[StreamPlan]:
-        """Alert once about a stream that the source no longer has, or a pattern in [streams] that matches none."""
+        """Alert once about a stream that the source no longer has, or a pattern in [streams] that matches none.
+
+        Returns a list with its plan, whose status is "missing", or `[]` if there is nothing to report.
+        """
         if state is not None and state.plan.sinks and state.plan.task_generation == self._info.job.generation:
             warning = "the source no longer has it; what was collected stays in the sinks"
         elif configured:
@@ -337,7 +346,10 @@ class RunPlanner:
         return replace(stream, status="failed", error=failure.error, fault=failure.fault, sink_generation=generation)
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
-        """Plan the shards of one stream, check its sinks, and return the plan that counts."""
+        """Plan the shards of one stream, check its sinks, and return the plan that `agree_on_plan` has chosen, if any.
+
+        If a sink has lost its newest rows, plan again from a lower cursor. A small run may be published at once.
+        """
         try:
             return await self._plan_with_sinks(source, plugins)
         except RewindNeeded as needed:
@@ -423,12 +435,16 @@ class RunPlanner:
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int, source: Source) -> AsyncIterator[Sink]:
-        """Create a sink, and compare it with what the mesh knows."""
+        """Yield a new sink, and close it afterwards. If it is `Verifiable`, first check it with `verify_sink`.
+
+        That compares its past runs with the mesh's, and stores the task's identity in it. For one of several streams,
+        the foreign keys and triggers of its table are noted too.
+        """
         self.step = plugins.info.name_sink_step(index)
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):
-                await compare_with_nightly_cursor(plugins, index, source, sink)
+                await compare_with_twin_cursor(plugins, index, source, sink)
                 await verify_sink(plugins, index, sink, may_rewind=True)
                 self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
             stream = plugins.info.stream_name
@@ -469,7 +485,7 @@ def collects_several_streams(info: JobInfo, source: Source) -> bool:
 
 
 def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
-    """Return the plugins that plan one of several streams."""
+    """Return the plugins of the job, narrowed to one of its streams, with that stream's cursor and source state."""
     state = plugins.info.job.stream_states.get(stream.name)
     notes = state.source_state if state and continues_stream(stream, state) else {}
     return plugins.derive_plugins(replace(narrow_job(plugins.info.job, stream, state), notes=notes))
@@ -565,7 +581,10 @@ async def choose_stream(
 
 
 def _is_required_stream(info: JobInfo, name: str) -> bool:
-    """Check whether the source must have this table. One that is skipped, or that a pattern selects, may disappear."""
+    """Check whether the run fails a table that `[streams]` names if the source lacks it.
+
+    It does not if the table is skipped, or if `name` is a pattern.
+    """
     return not (is_stream_pattern(name) or streams.merge_stream_rules(info.spec, name).skip)
 
 
@@ -579,7 +598,7 @@ def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
 
 
 def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
-    """Return the last plan of a stream, for a run that does not collect it."""
+    """Return the last plan of a stream, for a run that does not collect it. Without `state`, it has generation -1."""
     if state is None:
         return StreamPlan(name, generation=-1, task_generation=-1)
     return replace(
@@ -588,9 +607,10 @@ def _recall_stream(name: str, state: StreamState | None) -> StreamPlan:
 
 
 def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str, str]:
-    """Return a label for each stream whose name differs from another only in case, and "" for all others.
+    """Map stream names to labels, the names under which case twins are written. Other streams map to "".
 
-    Many databases and file systems ignore case, so such streams would overwrite each other. A stream keeps its label.
+    Many databases and file systems ignore case, so streams whose names differ only in case would overwrite each other.
+    The first of them needs no label, and a stream keeps its label in later runs.
     """
     labels = {name: state.plan.label for name, state in plugins.info.job.stream_states.items()}
     taken = {name.casefold() for name in labels}
@@ -603,7 +623,7 @@ def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str,
 
 
 def find_unmatched_patterns(info: JobInfo, names: Sequence[str]) -> list[str]:
-    """Return the tables of `[streams]` that match no stream. Raises Permanent for a name that no run has ever seen.
+    """Return the sections of `[streams]` that match no stream. Raises Permanent for a name that no run has seen.
 
     A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values. So
     must a pattern that selects streams with `skip = false`, as `collect copy --table` writes it.

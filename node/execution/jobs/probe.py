@@ -64,12 +64,12 @@ def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: st
 
 
 def get_probed_table(spec: TaskSpec) -> PluginTable:
-    """Return the table that names the connection, in the spec of a job of `build_probe_job`."""
+    """Return the options of the source or sink that is tested, from the spec of a job of `build_probe_job`."""
     return spec.sink[0] if spec.sink else spec.source
 
 
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
-    """Run a job of `build_probe_job`. Raises what the plugins raise."""
+    """Test the connection of a job from `build_probe_job`, and list its streams if asked. Raises plugin errors."""
     info = plugins.info
     traits = TRAITS[info.source]
     lists = info.job.key.shard == LIST
@@ -114,7 +114,7 @@ async def limit_probe() -> AsyncIterator[None]:
 
 
 async def _probe_sink(plugins: JobPlugins) -> str:
-    """Have the sink describe its destination, which changes nothing there. Returns a note if it cannot."""
+    """Have the sink describe its destination, which changes nothing there. Returns "", or a note if it cannot."""
     sink_class, _ = plugins.prepare_sink(0)
     await plugins.read_sink_content(0)
     return "" if issubclass(sink_class, Verifiable) else "its sink has started, but has not looked at any table"
@@ -228,7 +228,10 @@ async def _sign_in_to_proxy(context: PluginContext) -> None:
 
 
 async def _request_base_url(context: PluginContext) -> str:
-    """Request the base URL. Many APIs have nothing there, so only a refusal or a fault of the server is an error."""
+    """Request the base URL of an API. Returns "", or a note if the answer does not prove the credentials.
+
+    Many APIs have nothing there, so only the statuses 401, 403 and 5xx raise Permanent.
+    """
     from plugins.http.client import HttpClient
     from plugins.http.request import HttpRequest
     from plugins.http.template import render_params, render_template

@@ -24,7 +24,10 @@ from state.facts import BoundNames, CarriedState, Fields, PrunedRunsSummary, Str
 
 
 def summarize_streams(streams: Sequence[InspectedStream]) -> PrunedRunsSummary:
-    """Summarize the `saved` state of the streams. The task must get the generation of the only entry in `collected`."""
+    """Turn the state that the streams have `saved` in bookmarks into the summary with which a new task starts.
+
+    The result has one entry in `collected`, and the caller must give the task the generation of that entry.
+    """
     carried = CarriedState("", 0, 0)
     names = BoundNames()
     states = []
@@ -42,7 +45,7 @@ def summarize_streams(streams: Sequence[InspectedStream]) -> PrunedRunsSummary:
 
 
 def summarize_log(saved: SavedLog) -> PrunedRunsSummary:
-    """Summarize the state of a change stream, like `summarize_streams`."""
+    """Turn the state that a command's change stream has saved in its sink into the summary with which a task starts."""
     position = msgspec.to_builtins(saved.position)
     carried = CarriedState(saved.published, saved.identity.generation, 0, position, published=saved.published)
     return PrunedRunsSummary(collected=[carried], names=saved.names)
@@ -77,7 +80,7 @@ def _rename_fields(fields: Fields, stream: str) -> Fields:
 async def take_over_copy(plugins: JobPlugins) -> None:
     """If a command has left bookmarks for this source, have the node start the run again from them.
 
-    Call it when a sink has turned out to be foreign, so that it costs an ordinary task nothing.
+    It inspects the source and the sink, so call it only after the sink has turned out to be another task's.
     """
     job = plugins.info.job
     ask = plugins.process_host.ask
@@ -106,7 +109,11 @@ async def _inspect_streams(plugins: JobPlugins, *, is_named: bool = True) -> lis
 
 
 async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
-    """Continue at the command's position, or else load again if that loses no row. Raises Retryable while it writes."""
+    """Build the request with which a new task takes over the change stream of a command; None if it cannot.
+
+    The task continues at the command's position, or else loads all tables again if that loses no row. This waits for
+    one commit interval, and raises Retryable if the command is still writing.
+    """
     info = plugins.info
 
     async def read_log() -> SavedLog | None:

@@ -27,12 +27,12 @@ from node.execution.checks.subjects import FinishedRun
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
+from node.execution.jobs.full_sweeps import warn_of_separate_twin
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.planning import agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
 from node.execution.jobs.small_tasks import LeaseContext, SmallTask
-from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.pipeline import Pipeline
@@ -102,7 +102,7 @@ class ShardRun:
         return DoneReport(**self.job.report_header, counts=counts)
 
     async def _adopt_source_key(self) -> None:
-        """Give the sinks the key of a source whose runs have no plan, if they need one."""
+        """Give the sinks the source's primary key if they need one, unless a planning job has done that."""
         if not needs_source_key(self.plugins.info.spec, self.plugins.info.registry):
             return
         self._run.step = self.plugins.info.source_step
@@ -173,7 +173,10 @@ class ShardRun:
         return pipeline
 
     def defer_sinks(self) -> DeferredSinks | None:
-        """Return sinks that offer the run as a shared commit, unless it cannot be one or was declined already."""
+        """Return sinks that hold the rows back, and then offer the whole run to a group commit.
+
+        Returns None if the job does not qualify for that, or if the sink has already declined this run.
+        """
         was_declined = self._small_task is not None and self._small_task.was_declined
         if was_declined or not may_read_before_sink(self.plugins.info):
             return None
@@ -226,7 +229,10 @@ class ShardRun:
             await warn_of_separate_twin(self.plugins, index, sink, summary)
 
     async def _summarize_related_runs(self, jobs: Iterable[Job], index: int) -> dict[str, RunSummary]:
-        """Check the related streams as their own jobs do. One that fails is left out, and its own job reports why."""
+        """Check the runs of the streams that are published together with this one, and return their summaries by table.
+
+        Each is checked as its own job would check it. One that fails is left out, and its own job reports why.
+        """
         runs = {}
         for job in jobs:
             routed = msgspec.structs.replace(
@@ -324,7 +330,7 @@ class ShardRun:
 
 
 def _add_shard_counts(results: ShardResults, counts: JobCounts) -> JobCounts:
-    """Add the records that the finished shards of a run have left out."""
+    """Return `counts` plus the skipped records and the dead letters of the run's finished shards."""
     return msgspec.structs.replace(counts, skipped=counts.skipped + results.skipped, dead=counts.dead + results.dead)
 
 

@@ -1,4 +1,4 @@
-"""The calls with which a command changes its destinations outside a run. Only its private node runs them."""
+"""The jobs with which a command changes its destinations outside a run. Only the node that it starts runs them."""
 
 from typing import ClassVar
 

@@ -153,7 +153,10 @@ class SinkServer:
     def _locate_records(
         self, errors: Sequence[RecordError], number: int, current: Sequence[Record]
     ) -> list[RefusedRecord]:
-        """Find the request and index of each refused record: by identity, or else by equality in the current rows."""
+        """Find the request and the index with which each refused record has arrived, so that the caller can reject it.
+
+        A record is found as the same object, or else as an equal one in `current`, the rows of the request `number`.
+        """
         batches = {number: current} if current else self._received
         places = {
             id(record): (batch_id, index)

@@ -81,7 +81,7 @@ OfferCommit = Callable[[RunCommit], Awaitable[bool]]
 
 @contextlib.contextmanager
 def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
-    """Log and suppress an error. The run then takes the steps of a large one, which meet it again and report it.
+    """Log and suppress an error of a small run. The run is then copied like a large one, and reports it if it recurs.
 
     The text of the error is left out, because it may quote a value that the task masks.
     """
@@ -112,7 +112,10 @@ def find_group_sink(info: JobInfo) -> type[CommitsGroups] | None:
 
 
 def _is_small_append(info: JobInfo) -> bool:
-    """Check whether the job may be one of many that each append to a folder once. A folder declines all others."""
+    """Check whether the job is a task's only run, and appends to a folder that many such tasks may share.
+
+    A file sink takes only such jobs into a group commit.
+    """
     job = info.job
     spec = info.spec
     table = spec.sink[0]
@@ -126,7 +129,10 @@ def _is_small_append(info: JobInfo) -> bool:
 
 
 def stages_files(info: JobInfo) -> bool:
-    """Check whether the job is one of several streams that `commit_in_steps` can store."""
+    """Check whether the job copies one of several streams to files that stay hidden until they are published.
+
+    `commit_in_steps` can store such a stream, unless it is an upsert.
+    """
     is_local = len(info.spec.sink) == 1 and not info.job.sink_nodes
     if not (is_local and info.stream_name):
         return False
@@ -136,7 +142,11 @@ def stages_files(info: JobInfo) -> bool:
 
 
 def may_commit_at_once(info: JobInfo) -> bool:
-    """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
+    """Check whether the job's run may be stored and published with a single `RunCommit`, if it turns out to be small.
+
+    The run must not have begun, its source must be readable again in case the sink declines, and it must write to one
+    table or folder of a sink that supports this.
+    """
     job = info.job
     has_sink = find_group_sink(info) or (job.key.kind == JobKind.PLAN and stages_files(info))
     if not has_sink or job.past is None or job.resume is not None or job.replay:
@@ -153,10 +163,11 @@ def may_commit_at_once(info: JobInfo) -> bool:
 
 
 def _may_call_function_again(info: JobInfo) -> bool:
-    """Check whether the source may be read again although it `acknowledges`, which it may do only to time commits.
+    """Check whether the source may be read again even though it defines `acknowledge`.
 
-    That holds for a target, and for the first full run of a Python function. Other runs ask the sink for the function's
-    state before they call it. A command may read an iterator of its caller.
+    This is true for a target, and for a task's first full run of a Python function, whose source uses `acknowledge`
+    only to time its commits. Other runs must ask the sink for the function's state before they call it. A command is
+    excluded because it may be reading its caller's iterator, which cannot be read twice.
     """
     job = info.job
     if job.target:
@@ -166,10 +177,11 @@ def _may_call_function_again(info: JobInfo) -> bool:
 
 
 def may_read_before_sink(info: JobInfo) -> bool:
-    """Check whether a solo job may read its source before it has asked its sink, and so may share its commit.
+    """Check whether a run that consists of one job may read its source before it opens its sink, to share a commit.
 
-    If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows, so a
-    read would be wasted. In a task batch, a task with committed rows has a position, which `may_commit_at_once` sees.
+    It may not if an earlier attempt or run may have reached the sink. The sink may then be down or have the rows, and
+    the read would be wasted. In a task batch, a task with committed rows has a position, which `may_commit_at_once`
+    sees.
     """
     job = info.job
     is_in_task_batch = job.batch is not None and not job.target
@@ -181,8 +193,9 @@ def may_read_before_sink(info: JobInfo) -> bool:
 def may_run_in_plan(info: JobInfo) -> bool:
     """Check whether the job that plans a small run may also read and commit it.
 
-    Only a shard's job has a share of the rate. The user's code runs here only with the precautions that
-    `small_streams` takes, and not if it may have crashed an earlier attempt.
+    It may not if the task has a rate limit or a timeout: for example, only a shard's job gets a share of the rate.
+    Transforms with the user's code are allowed only for one of several streams, where `small_streams` takes
+    precautions, and only in the first attempt, because the code may have crashed an earlier one.
     """
     limits = info.spec.limits
     has_limits = limits.rate or limits.rate_key or limits.timeout
@@ -204,7 +217,10 @@ def is_small_source(info: JobInfo, source: Source) -> bool:
 
 
 async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> FinalProgress | None:
-    """Run and commit a plan of one shard. Returns None if the sink has declined."""
+    """Read and publish the only shard of a plan with one commit, and return its final progress.
+
+    Returns None if the sink has declined or an error occurred. The run then continues as usual.
+    """
     encoded = plugins.info.checkpoints.encrypt(msgspec.to_builtins(plan))
 
     async def offer_commit(commit: RunCommit) -> bool:
@@ -215,7 +231,7 @@ async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl
 
 
 def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:
-    """Return the plugins of the only shard of a plan. Its first dead letter ends it."""
+    """Return the plugins that run the only shard of a plan within the planning job. It is allowed no dead letter."""
     job = add_planned_notes(plugins.info.job, plan)
     (shard,) = plan.shards
     key = replace(job.key, kind=JobKind.SHARD, shard=shard.key)
@@ -237,9 +253,10 @@ async def run_planned_shard(
 
 
 async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
-    """Do what `commit_many` does, for a sink that lacks it: commit the rows, then the plan, and publish them.
+    """Store a `RunCommit` in a sink without group commits: commit the rows, then the plan, and publish them.
 
-    No other plan has a shard with the key of these rows, so they count only if their plan is the first in the sink.
+    Returns False after an error, or if the sink already has a plan or rows of this run. Rows that are left behind do no
+    harm: no other plan has a shard with their key, so they count only if their plan is the first in the sink.
     """
     with fall_back_on_error(plugins):
         async with contextlib.AsyncExitStack() as stack:
@@ -263,7 +280,10 @@ async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
 
 
 async def finish_steps(plugins: JobPlugins, sink: Sink, run: RunSummary) -> None:
-    """Publish the run of `commit_in_steps`. A job that finds its plan in the sink repeats that."""
+    """Publish a run that `commit_in_steps` has committed, and store the fingerprint of its rows if it needs one.
+
+    A later attempt that finds the run's plan in the sink calls this again.
+    """
     await sink.publish(run)
     if needs_fingerprint(plugins.info, 0):
         await store_fingerprint(plugins, 0, sink)
@@ -326,7 +346,10 @@ class _Declined(Exception):
 
 
 class DeferredSinks(ShardSinks):
-    """Holds back a shard's rows, and opens its only sink as late as possible. A planning job gets `_Declined` then."""
+    """Holds back a shard's rows, and opens its only sink as late as possible.
+
+    In a job that plans the run, `_Declined` is raised instead of opening the sink.
+    """
 
     def __init__(self, plugins: JobPlugins, offer: OfferCommit) -> None:
         super().__init__(plugins)

@@ -63,7 +63,7 @@ GROUP_EVENT = "small tables copied so far"
 REPEAT_EVENT = "the transforms get the rows of this table again, because it cannot be copied with the small tables"
 CODE_SECONDS = 1.0
 CODE_SECONDS_PER_STREAM = 0.05
-"""The `CodeBudget` of a plan. Each stream adds about the time that its own jobs would cost."""
+"""Seconds for which user code may run while a run is planned. Each stream adds about what its own jobs would cost."""
 
 FixPlan = Callable[[Source, JobPlugins, Sequence[ShardPlan]], FixedPlan]
 """Checks what a source has planned for a stream, and returns the plan."""
@@ -76,7 +76,10 @@ def _commits_plans(sink: Sink) -> bool:
 async def adopt_copied_stream(
     notices: JobNotices, plugins: JobPlugins, sink: Sink, agreed: FixedPlan, shards: Sequence[ShardPlan]
 ) -> None:
-    """Finish the work of another attempt that has copied the stream. Warns if `shards` has another snapshot."""
+    """If another attempt has copied the stream while planning, make sure that its run is published.
+
+    `agreed` is the plan that the sink has stored. Warns if the new `shards` read another snapshot of the source.
+    """
     for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
         if not _commits_plans(sink):
             copied = plugins.derive_plugins(
@@ -151,7 +154,7 @@ class _ReadStream(Source[Any], ListsColumns):
         self.unique_keys = list(map(tuple, stream.unique_keys))
 
     async def restart(self) -> Source:
-        """Reset what planning has found, and return this object as the source of the shard."""
+        """Clear `highest_cursor`, which only the plan needs, and return this object as the source of the shard."""
         self.highest_cursor = None
         return self
 
@@ -240,7 +243,11 @@ class SmallStreamCopier:
                     await asyncio.wait([commit])  # a commit that has begun is never interrupted
 
     async def _order_streams(self, sink: Sink) -> list[str]:
-        """List parents before their children. Leaves out the streams that must be published together with others."""
+        """List the streams so that each follows the tables that it refers to, and set `references`.
+
+        It leaves out the streams that must be published together with others, and those whose triggers write other
+        tables.
+        """
         tables = {name: stream.info.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
         known = await sink.list_references(list(tables.values())) if isinstance(sink, CommitsGroups) else {}
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
@@ -293,7 +300,10 @@ class SmallStreamCopier:
         log(GROUP_EVENT, tables=len(self.plans), rows=self._rows, verbose=True)
 
     async def _run_stream(self, plugins: JobPlugins, read: SmallStream) -> tuple[RunCommit, _CopiedStream] | None:
-        """Send a stream through its pipeline, whose commit then waits for the rest of the group."""
+        """Send a stream through its pipeline, and return `(commit, stream)` without storing the commit.
+
+        Returns None if the stream needs ordinary shards, as after an error or when its code runs out of time.
+        """
         commits = []
 
         async def hold_commit(commit: RunCommit) -> bool:

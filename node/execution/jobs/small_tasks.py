@@ -167,7 +167,10 @@ class LateBundles:
         self._leases: dict[Hashable, LeaseContext] = {}
 
     def ensure_lease(self, plugins: JobPlugins) -> LeaseContext | None:
-        """Return the context that the job shares with similar ones. None: it could be in no bundle."""
+        """Return the `LeaseContext` that the job shares with similar jobs, creating it if it is the first.
+
+        Returns None if the job is of a kind that is never part of a bundle.
+        """
         info = plugins.info
         job = info.job
         task = parse_task_id(job.key.task)

@@ -38,7 +38,8 @@ _ITERATIONS = 20_000
 def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether the state of a task can be stored as bookmarks in its sink.
 
-    A change stream has its position in its checkpoints, and a crawl keeps its pages in the cache of the node.
+    Among others, that excludes a change stream, whose position is in its checkpoints, and a crawl, whose pages are in
+    the cache of the node.
     """
     source = registry.get_source(spec.source["plugin"])
     if len(spec.sink) != 1 or spec.limit or spec.mode == "range" or spec.has_one_result:
@@ -112,7 +113,10 @@ async def _draft_for_source(
 
 
 def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema: str) -> list[object]:
-    """Return the settings that identify a stream, in the same form whether it is copied alone or with others."""
+    """Return the settings that identify a stream, in the same form whether it is copied alone or with others.
+
+    They are `[source options, transforms, mode, cursor field, start, stream filters]`.
+    """
     info = stream.info
     if info.stream_name:
         options = options | {find_table_option(info.source) or "stream": info.stream_name}

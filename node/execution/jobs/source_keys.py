@@ -1,6 +1,7 @@
 """Lists the keys of all rows of a source, as they are after the transforms.
 
-The cursor, `incremental.start` and all filters are ignored. A row that has only left a moving window is not deleted.
+The cursor, `incremental.start` and all filters are ignored, so that `on_delete` keeps a row which the source still has
+but a filter, such as one for the last 30 days, no longer selects.
 """
 
 import contextlib
@@ -29,7 +30,10 @@ class _UnknownKey(Permanent):
 
 
 async def identify_source_server(plugins: JobPlugins, source: Source) -> None:
-    """Set `SourceFindings.server`, if the run may delete rows."""
+    """If a sink has `on_delete`, note digests of the source's server in `SourceFindings.server`.
+
+    By them a later run notices that it reads from another server, and then deletes nothing.
+    """
     info = plugins.info
     if isinstance(source, ListsKeys) and any(map(deletes_rows, info.spec.sink)):
         server = await source.identify_origin(info.stream_name)

@@ -65,7 +65,10 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
 
 
 def _build_whole_source(info: JobInfo) -> tuple[PluginTable, str]:
-    """Return a source that reads all tables of the database without its log, and the option that names one table."""
+    """Return `(source options that select all tables of the database, name of the option that selects one table)`.
+
+    The options never follow a log. Raises Permanent if the source is not a database.
+    """
     system = load_systems().find_by_plugin(info.source)
     if system is None or not (system.table_option and system.source):
         raise Permanent("is not a database, so it has no tables to list", code="options")

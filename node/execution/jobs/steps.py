@@ -75,9 +75,10 @@ class StepRunner:
                 raise
 
     async def _choose_time_zone(self, step: StepSpec, sink: Sink) -> str:
-        """Return the zone of a SQL step; "" to use the server's time zone.
+        """Return the time zone in which a SQL step runs; "" for the server's time zone.
 
-        Version 3.2.0 has run steps in UTC only in MySQL. So only there does a step follow a table that keeps UTC.
+        It is the task's `data_timezone`, if set. Otherwise a step in a MySQL sink takes the zone of the task's table,
+        because version 3.2.0 ran steps in UTC there, and a table from that time may still keep UTC.
         """
         plugins = self._plugins
         info = plugins.info

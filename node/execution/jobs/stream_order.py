@@ -54,7 +54,10 @@ def order_by_references(
 
 
 def _find_upserted_parents(planned: Sequence[StreamPlan], parents: Mapping[str, set[str]]) -> set[str]:
-    """Find the streams that must be published before an upsert, which writes its table at once, can be read."""
+    """Return the streams that an upserted stream depends on, directly or through others.
+
+    An upsert writes to its visible table at once, so these must be published before it is read.
+    """
     queue = [stream.name for stream in planned if any(sink.mode == "upsert" for sink in stream.sinks)]
     needed = set[str]()
     while queue:

@@ -51,9 +51,10 @@ def plan_stream_start(info: JobInfo, stream: StreamPlan, state: StreamState | No
 
 
 def continue_only_stream(info: JobInfo, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
-    """Give a task's only stream the settings that it has published with. Raises Permanent if they are gone.
+    """Give a task's only stream the mode, cursor field and key of its published plan, `before`.
 
-    Its generation and its cursor were chosen before the source was asked for its key.
+    Raises Permanent if the source no longer has that key or cursor. The stream keeps its generation and its cursor,
+    which were chosen before the source was asked for its key.
     """
     if _describe_lost_setting(stream, before):
         raise _build_refusal(info, stream, before)
@@ -98,9 +99,10 @@ def _find_request(job: Job, stream: StreamPlan, state: StreamState) -> Request:
 
 
 def find_known_generation(job: Job, stream: StreamPlan, state: StreamState) -> int:
-    """Return the generation that a stream must exceed if it starts over.
+    """Return the generation that a stream must exceed if it starts over. It is normally that of its last plan.
 
-    For a refresh, this is the generation that a sink has reported in a conflict. Only a refresh may exceed that one.
+    For a refresh, it is the generation that a sink has reported in a conflict. Only a refresh may exceed that one,
+    because doing so replaces the sink's rows.
     """
     return state.plan.sink_generation if is_refreshed(job, stream, state) else state.plan.generation
 

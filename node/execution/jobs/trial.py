@@ -168,9 +168,9 @@ def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str
 
 
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
-    """Sample a source that `captures_changes`.
+    """Sample the tables of a source that `captures_changes` into `result`, until one has records.
 
-    Its `collect` would create objects on the server, such as a replication slot.
+    It uses the source's previews, because `collect` would create objects on the server, such as a replication slot.
     """
     changes = build_change_context(plugins.info.job, plugins.info.spec, plugins.info.registry)
     preview = await require_capability(source, FollowsLog).preview_changes(changes)

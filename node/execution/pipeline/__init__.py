@@ -10,7 +10,7 @@
     task_identity      the document with which a task marks a sink as its own
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     sink_inputs        gathers what a sink says about a table, for `decide_start`
-    sink_conflicts     words the refusals of that decision, and names their remedies
+    sink_conflicts     builds the error messages for the refusals of that decision, with their remedies
     failed_refresh     returns a sink to its state before a refresh that was never published
     lost_rows          goes on after rows of the sink were erased, or its table was restored
     highest_value      finds the highest cursor value in a sink
@@ -19,7 +19,7 @@
     bookmarks          the state that a command leaves in its sink for its next call
     log_identity       what a command that follows a log leaves there instead
     provenance         where the rows of an upsert have come from, and whether `on_delete` may remove them
-    delete_holds       holds the deletes of a run while its source seems incomplete
+    delete_holds       holds back the deletes of a run while its source seems incomplete
     merged_keys        finds the keys that two merged tables share
     versions           leaves out the records that are older than the row with their key
     reserved_names     renames the fields whose names the task needs itself

@@ -39,7 +39,8 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         sealed: The cursor and the notes, encrypted.
         is_lost: The cursor and the notes are unknown, because they were left out or their key is gone.
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
-            `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
+            `rules`, a digest of what the user has said about them, stays the same. A run that replaces all rows by
+            default binds nothing.
         places, aliases: Digests of the source's address and server, and other keys by which a job may find this
             bookmark; see `BookmarkDraft`.
         empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
@@ -73,7 +74,10 @@ def get_draft(job: Job) -> BookmarkDraft | None:
 
 
 def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
-    """Return a job that plans, prepared to publish this plan itself."""
+    """Return the planning job with the source state of `plan` in its bookmark draft, so that it can publish the run.
+
+    A job without a draft is returned unchanged.
+    """
     if (draft := get_draft(job)) is None:
         return job
     return replace(job, bookmarks={job.stream.name if job.stream else "": replace(draft, notes=job.notes | plan.notes)})
@@ -164,7 +168,7 @@ def describe_rejected_rows(count: int, tables: str, rerun: Rerun | None) -> str:
 
 
 def find_cursor(job: Job, end: Checkpoint) -> Any:
-    """Compute the cursor as the steward will, when it gets the report."""
+    """Compute the cursor that follows a run whose only shard ends at `end`, as the steward will from its report."""
     if job.since and job.since.field:
         return advance_cursor(job.cursor, [end.max_cursor])
     if end.position is None:
@@ -173,7 +177,10 @@ def find_cursor(job: Job, end: Checkpoint) -> Any:
 
 
 def find_bookmark_key(history: SinkHistory, draft: BookmarkDraft) -> str:
-    """Return the `source` of the bookmark that the job continues. It stays the same when the server is replaced."""
+    """Return the key (`Bookmark.source`) of the bookmark that the job continues, or else the key of its `draft`.
+
+    A bookmark is also found by its aliases, so that it keeps its key when the source's server is replaced.
+    """
     bookmarks = decode_bookmarks(history.bookmarks)
     if draft.source in bookmarks:
         return draft.source
@@ -200,7 +207,10 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
 
 
 def read_incremental_state(plugins: JobPlugins, history: SinkHistory) -> SavedState | None:
-    """Return the state of the last run that has upserted the same rows as this command, but with a cursor."""
+    """Return the saved state of the command's incremental twin, which upserts the same rows with a cursor.
+
+    Returns None if the published generation has no such bookmark, or if the job leaves no bookmark itself.
+    """
     draft = get_draft(plugins.info.job)
     if draft is None:
         return None
@@ -211,7 +221,7 @@ def read_incremental_state(plugins: JobPlugins, history: SinkHistory) -> SavedSt
 
 
 def _decode_state(plugins: JobPlugins, bookmark: Bookmark) -> SavedState:
-    """Decode and decrypt a state. If either fails, the result `is_lost`, which the caller must handle."""
+    """Decode and decrypt the state in a bookmark. If either fails, the result has `is_lost` set and no cursor."""
     state = SavedState(is_lost=True)
     with contextlib.suppress(msgspec.DecodeError, CollectError):
         state = msgspec.json.decode(bookmark.state, type=SavedState)
@@ -222,7 +232,10 @@ def _decode_state(plugins: JobPlugins, bookmark: Bookmark) -> SavedState:
 
 
 def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:
-    """Return the `empty_fields` of all sources, because a job may read another file or query every night."""
+    """Return the fields that were null in every row of a run, from all bookmarks in a sink.
+
+    The bookmarks of other sources count too, because a job may read another file or query in each run.
+    """
     names = set[str]()
     for bookmark in decode_bookmarks(history.bookmarks).values():
         with contextlib.suppress(msgspec.DecodeError):
@@ -247,5 +260,5 @@ def select_names(names: BoundNames, stream: str) -> BoundNames:
 
 
 def select_fields(fields: Fields, stream: str) -> Fields:
-    """Return the entries of one stream, or all for "". A key that begins with NUL stands for the whole task."""
+    """Return the entries of one stream, or all if `stream` is "". Task-wide keys, which begin with NUL, are kept."""
     return {key: names for key, names in fields.items() if stream in ("", key) or key.startswith("\0")}

@@ -69,7 +69,10 @@ def create_transforms(plugins: JobPlugins) -> ShardTransforms:
 
 
 class ComparedTransforms(TracedTransforms):
-    """The transforms of a source that `compares_runs`. Its records may have `_change`, and a delete only the key."""
+    """The transforms of a source that finds changes by comparing each run with the last one (`compares_runs`).
+
+    Its records may have the field `_change`, and the record of a delete may have only the key.
+    """
 
     def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
         kinds = [record.get(CHANGE) for record in batch.records]
@@ -244,7 +247,10 @@ class TableTransforms(TracedTransforms):
         )
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """Bind the names of a table without transforms, and hold back its new columns."""
+        """Pass on the records of a table without transforms, after checking the task's field names against them.
+
+        New columns may be held back. The old row of a change is kept only for a sink that publishes changes.
+        """
         if isinstance(batch.records, Columns):
             return self.apply(batch, letters)
         old_rows = [record.pop(OLD_ROW, None) for record in batch.records]
@@ -258,7 +264,7 @@ class TableTransforms(TracedTransforms):
     # ---- the rows of a load
 
     def _transform_page(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """Transform one page of a table's load. A dead letter that is replayed is a page of its own.
+        """Transform one page of the rows that are read from a table, not from its log. A replayed dead letter is one.
 
         All rows of a page have the same kind of change, so the results need not be traced to their rows.
         """
@@ -405,7 +411,7 @@ class TableTransforms(TracedTransforms):
             yield from records
 
     def _add_old_rows(self, records: Sequence[Record], before: Sequence[Record]) -> None:
-        """Give each result of an update the earlier result with its key. One that has none is an insert."""
+        """Attach to each result of an update the result in `before` that has its key. Without one, it is an insert."""
         earlier = {extract_row_key(record, self._key): record for record in before}
         for record in records:
             old = earlier.get(extract_row_key(record, self._key))
@@ -431,7 +437,10 @@ class TableTransforms(TracedTransforms):
     # ---- what is refused or reported
 
     def _require_distinct_keys(self, rows: Batch, results: Sequence[Record]) -> None:
-        """Raise Permanent if multiplied rows share a key. A history can tell them apart by their whole old rows."""
+        """Raise Permanent if the transforms have made several `results` with the same key.
+
+        A history that needs no key is exempt, unless the log has only the primary key of an old row.
+        """
         if len(collect_row_keys(results, self._key)) == len(results):
             return
         if self._needs_key and self._key:
@@ -444,7 +453,10 @@ class TableTransforms(TracedTransforms):
             raise self._explain_unknown_keys(rows)
 
     def _require_known_keys(self, rows: Batch, results: Sequence[Record]) -> None:
-        """Raise Permanent unless these results could be deleted if the log had only the keys of their rows."""
+        """Raise Permanent unless the keys of the `results` can be computed from the primary keys of their `rows` alone.
+
+        A log without whole old rows gives nothing else by which to delete these results.
+        """
         if self._source_key and not self.verify_keys(rows, self._source_key, results, self._key):
             raise self._explain_unknown_keys(rows)
         if self._may_drop_rows and self._needs_key and len(self._source_key) > 1 and rows.records:

@@ -1,7 +1,7 @@
 """Decides whether so many rows would be deleted that the source is more likely incomplete.
 
-A source that is being filled again, or that lacks a partition for a night, looks like one with many deletes. The run
-then raises the doubt "emptied", and records its count as the *hold*. That doubt also ends when most rows are back.
+A source that is being filled again, or that lacks a partition for a while, looks like one with many deletes. The run
+then adds the doubt "emptied", and records its count as the *hold*. That doubt also ends when most rows are back.
 
 A hold whose doubt was dismissed stays in the record until its rows may go. It says how many the user has confirmed.
 """
@@ -13,7 +13,10 @@ from node.execution.host.row_origins import DeleteCount, Provenance
 
 
 def review_hold(before: Provenance, counted: DeleteCount, expect: Expectations, *, new_id: str) -> Provenance:
-    """Return the provenance after a run has counted its deletes. A hold that begins now gets the id `new_id`."""
+    """Decide whether a run's deletes are held back because too many rows are missing, and return the new provenance.
+
+    It adds, keeps or removes the doubt "emptied" and its count, `hold`. A new doubt gets the dismissal id `new_id`.
+    """
     doubts = dict(before.doubts)
     old_id = doubts.pop("emptied", "")
     held = before.hold or DeleteCount(missing=0, stored=0)
@@ -35,7 +38,10 @@ def review_hold(before: Provenance, counted: DeleteCount, expect: Expectations, 
 
 
 def may_hold(before: Provenance, counted: DeleteCount, expect: Expectations) -> bool:
-    """Check whether the exact counts matter. `counted` may include other writers' rows, which are never deleted."""
+    """Check whether the deletes may be held back as too many, so that the job's own rows must be counted exactly.
+
+    `counted` is a rough count, which may include the rows of other writers. These are never deleted.
+    """
     return before.hold is not None or "emptied" in before.doubts or _reaches_limit(counted, expect)
 
 

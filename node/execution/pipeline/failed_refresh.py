@@ -29,7 +29,10 @@ def has_failed_refresh(info: JobInfo, index: int, history: SinkHistory) -> bool:
 
 
 async def roll_back_refresh(sink: Sink, task: str, history: SinkHistory) -> None:
-    """Let the published generation go on. The identity is written last, so the next call repeats a partial rollback."""
+    """Withdraw a failed refresh: reopen the sink's published generation, and restore the identity from before.
+
+    The identity is written last, so that the next call of the command repeats a rollback that was interrupted.
+    """
     failed = decode_identity(history.identity)
     assert failed is not None
     # If the earlier identity is unknown, assume that the rows are a history, which protects them.

@@ -14,9 +14,10 @@ from plugins.shared.reading import future
 
 
 def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> list[Any] | None:
-    """Return the values of a row batch that may move the cursor, or None if all may. `highest` is the maximum so far.
+    """Return the cursor values of a row batch that are not in the future, or None if all may move the cursor.
 
-    Without sink keys, a cursor that stayed back would store the rows above it again. So it moves, and the run warns.
+    `highest` is the maximum so far. If a sink has no key, a cursor that stayed back would store the rows above it
+    again. The result is then None, and the run may get a warning.
     """
     now = plugins.process_host.clock()
     if not future.is_ahead(highest, now) or issubclass(plugins.info.source_class, HandlesFutureTimes):

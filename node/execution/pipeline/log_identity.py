@@ -21,7 +21,7 @@ _IGNORED_OPTIONS = (*CONNECTION_KEYS, "url", "path", "tables", "exclude", "tempo
 
 
 class LogIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The part of a `TaskIdentity` that only a change stream has.
+    """The route and the options of a command's change stream, as stored in `TaskIdentity.log`.
 
     Attributes:
         route: A digest of the source's address. With a replication slot also of the sink's server, because the clone
@@ -56,7 +56,10 @@ def build_log_identity(plugins: JobPlugins) -> LogIdentity:
 
 
 def _split_options(plugins: JobPlugins, plugin: type[Plugin], table: PluginTable) -> tuple[object, PluginTable]:
-    """Return the server or bucket of a source or sink, and its other defining options. A local folder may be moved."""
+    """Split the options of a source or sink into `(place, other options that define its rows)`.
+
+    The place is the URL and the SSH host. A local path is left out, so that its folder may be moved.
+    """
     options = drop_operational_options(plugin, table)
     connection = plugins.credentials.read_connection(table)
     tunnel = (connection and connection.info.ssh) or ""

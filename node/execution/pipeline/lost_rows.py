@@ -31,7 +31,7 @@ from plugins.shared.tables.row_marks import RowCheck
 DISMISS_RESTORED = "rewind-000000"
 """In `expect.dismiss`, it lets an append go on in a restored table. Task files may have it."""
 REWOUND_HINT = "rewound"
-"""In `Job.hints`: the indexes of the sinks for which the job has gone back."""
+"""In `Job.hints`: the indexes of the sinks for which `rewind_job` has lowered the job's starting cursor."""
 _NODE_KEY_PREFIX = "\n"
 """The prefix of the keys that the node itself keeps in a source state."""
 
@@ -53,7 +53,10 @@ class Reread(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RewindNeeded(Permanent):
-    """The job must plan again with `rewind_job`. Nothing is stored yet. The sink at `index` lacks rows."""
+    """Raised if the sink at `index` lacks its newest rows, so that the job must plan again with `rewind_job`.
+
+    The job has not stored any row at that point.
+    """
 
     code = "sink-rewound"
 
@@ -65,15 +68,15 @@ class RewindNeeded(Permanent):
 
 @dataclasses.dataclass(kw_only=True)
 class TableReview:
-    """Compares the table of the sink `index` with the cursor of a run.
+    """Finds out whether the table of the sink `index` has lost rows that the cursor of a run would skip.
 
     Attributes:
         check: The sink's count of its rows, and its lookup of the newest ones.
         pending: The reread that an earlier check has stored, if no published run has carried it out yet.
         went_back: The sink's own state is older than the last run, so the whole database was restored.
         has_begun: The run may have stored its plan or its rows, so it can no longer begin elsewhere.
-        keeps_marks: The last run has marked its newest rows.
-        has_deleted: An earlier run, such as a weekly one without a cursor, has had `on_delete`.
+        keeps_marks: The last run has recorded the keys of its newest rows (the *marks*), so they can be looked up.
+        has_deleted: An earlier run, with or without a cursor, has had `on_delete`.
         is_settled: No run has written since the last publish.
 
     """
@@ -110,7 +113,10 @@ class TableReview:
         )
 
     async def carry_out(self, start: TableStart) -> Reread | None:
-        """Warn of what the table has lost, and return the rows that must be read again. `start` is no refusal."""
+        """Warn of what the table has lost, and return the rows that must be read again, or None if there are none.
+
+        `start` is the answer of `decide_start`, and must not be a refusal.
+        """
         if start.reason is StartReason.OPEN_GAP:
             assert self.pending is not None
             return self._announce(await self._renew_reread(self.pending))
@@ -206,7 +212,11 @@ class TableReview:
         return spell_like(highest, cursor) if ordering.get_domain(highest) == ordering.get_domain(cursor) else None
 
     def _is_end_of_own_rows(self, highest: Any) -> bool:
-        """Check that the table has all rows of the job up to its highest value."""
+        """Check whether a restored table has all rows of the job up to `highest`, so that reading can resume there.
+
+        That is not certain if the table is shared, if it has rows above the last run's newest value, or if the source
+        delivers its values in no order.
+        """
         has_later_rows = _is_below(self.check.marked_value, highest)  # written after the loss, or by somebody else
         is_unordered = self._info.source_class.tracks_changes  # a late file may have brought any value
         return not (self.check.is_shared or has_later_rows or is_unordered)
@@ -244,7 +254,10 @@ class TableReview:
         self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
 
     def explain_restore(self) -> tuple[str, str]:
-        """Return why an append stops in a restored table, and how to close the gap; "" if there is no way."""
+        """Return `(problem, repair)` for the error of an append whose table was restored from a backup.
+
+        `repair` tells the user how to get the missing rows without a full refresh. It is "" if there is no way.
+        """
         info = self._info
         highest = self._highest
         problem = f"published rows are missing: {self._table} lacks its newest rows, as after a restore"
@@ -275,7 +288,7 @@ def require_rewound(job: Job, index: int, reread: Reread | None) -> None:
 
 
 def rewind_job(plugins: JobPlugins, needed: RewindNeeded) -> JobPlugins:
-    """Return the plugins of the same job, which now begins at the lost rows."""
+    """Return the plugins of the same job with a lower starting cursor, so that it reads the lost rows again."""
     info = plugins.info
     job = info.job
     since = job.since

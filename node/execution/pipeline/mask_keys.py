@@ -65,14 +65,20 @@ class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def bind_run_keys(plugins: JobPlugins) -> None:
-    """Bind the keys to a run that has not written a row yet."""
+    """Record the current mask keys as those of the job's run, which must not have written a row yet.
+
+    Its shards and retries must then use the same keys. This does nothing for a job that follows a log.
+    """
     if not plugins.info.follows_log:
         for secret in _list_secrets(plugins.info):
             _bind_run_key(plugins, secret, plugins.credentials.read_first_secret(secret))
 
 
 def bind_table_keys(plugins: JobPlugins) -> None:
-    """If the sinks keep rows, bind the keys to the job's table or change stream, unless it has bindings already."""
+    """Record the current mask keys as those that later runs must use for the job's table or change stream.
+
+    This does nothing if each run replaces all rows, or if the table's generation has its keys already.
+    """
     info = plugins.info
     table = info.stream_name
     reset = _find_newest_reset(info)
@@ -83,7 +89,10 @@ def bind_table_keys(plugins: JobPlugins) -> None:
 
 
 def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
-    """Bind the keys of a run without a plan. Warn if it continues rows of which neither mesh nor sink has a binding."""
+    """Record the mask keys of a run that consists of one job, for its table and, unless `is_resumed`, for the run.
+
+    Warns if the run continues rows for which neither the mesh nor the sink has recorded a key.
+    """
     info = plugins.info
     if not is_resumed:
         bind_run_keys(plugins)
@@ -98,7 +107,7 @@ def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
 
 
 def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: Batch, published: str | None) -> None:
-    """Bind the keys of the job's transforms to the table of a row batch. Raises Permanent if it has other keys.
+    """Raise Permanent if a mask key differs from the one recorded for a row batch's table; record any new key.
 
     For a replay or a comparison, `published` is the run that the sink has published, or "" if unknown. A replay
     then takes the run of its dead letter, because a run that replaces the table also discards the earlier dead letters.
@@ -143,13 +152,13 @@ def _require_same_key(plugins: JobPlugins, table: str, secret: str, key: str, ex
 
 
 def select_used_bindings(stored: Sequence[KeyBinding], generation: int) -> list[KeyBinding]:
-    """Select the bindings with which a task hashes its rows now, from the `stored` ones of its identity."""
+    """Select the `KeyBinding`s of the mask keys that a task uses now, from those `stored` in its identity."""
     newest_run = max((binding.run for binding in stored), default="")
     return list(_iter_stored(stored, generation, newest_run))
 
 
 def find_changed_secret(plugins: JobPlugins, used: Sequence[KeyBinding]) -> str:
-    """Return a secret of the job that other tasks have `used` only with other values, or "" if there is none.
+    """Return the name of a mask key secret whose value differs from all that other tasks have `used`; else "".
 
     One task with the same value is enough, because version 3.4.0 may have filled a table with several keys.
     """
@@ -167,14 +176,17 @@ def has_new_secret(info: JobInfo, used: Sequence[KeyBinding]) -> bool:
 
 
 def discard_new_bindings(plugins: JobPlugins) -> None:
-    """Forget the keys that this job has bound to its table, so that a retry may use others. It must have no rows."""
+    """Forget the mask keys that this job has recorded, so that a retry may use others. It must have written no rows."""
     table = plugins.info.stream_name
     names = [name for name in plugins.binder.list_bound_names(table) if name.startswith(_PREFIX)]
     plugins.binder.discard_matches(table, names)
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
-    """Take the bindings from the identity in a sink. Another task's bindings count only if its rows are kept."""
+    """Let the job adopt the records of mask keys that are `stored` in the identity in a sink.
+
+    Unless `is_own`, another task has stored them, and they are adopted only if this job keeps the earlier rows.
+    """
     info = plugins.info
     generation = info.job.generation
     if is_own:
@@ -193,7 +205,10 @@ def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: S
 
 
 def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> None:
-    """Warn if a history that is never replaced starts over with another key than the one `stored` in its identity."""
+    """Warn if a change history, which keeps its rows when it starts over, does so with a changed mask key.
+
+    `stored` has the earlier keys, from the identity in the sink.
+    """
     now = (plugins.info.job.generation, _find_newest_reset(plugins.info))
     for secret in _list_secrets(plugins.info):
         versions = {(binding.generation or 0, binding.reset): binding for binding in stored if binding.secret == secret}
@@ -293,7 +308,10 @@ def _select_latest(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
 
 
 def _check_masked_letter(info: JobInfo, known: Sequence[KeyBinding], run: str, key: str) -> None:
-    """Raise Permanent if a dead letter of this run has the hashes of another key. It may outlive a full refresh."""
+    """Raise Permanent if a dead letter of `run` was masked with another key than `key`.
+
+    That can happen because a dead letter may outlive the full refresh that has changed the key.
+    """
     of_tables = [binding for binding in known if binding.generation is not None]
     for binding in _select_latest(of_tables, run) if _keeps_rows(info) else _select_of_run(known, run):
         if not binding.has_key(key):
@@ -305,7 +323,7 @@ def _check_masked_letter(info: JobInfo, known: Sequence[KeyBinding], run: str, k
 
 
 def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
-    """Bind a key to the job's run, unless earlier runs had the same key. So the bindings do not grow with each run."""
+    """Record a mask key for the job's run. To save space, skip that if the run has one or inherits the same key."""
     run = plugins.info.job.sink_run
     current = _select_of_run(_list_known(plugins, plugins.info.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):

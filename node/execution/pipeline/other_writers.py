@@ -47,7 +47,7 @@ class OtherWriter:
 
     @property
     def is_scope(self) -> bool:
-        """Whether it is one site or target of a task."""
+        """Whether the writer is not a whole task, but one site or one target of a task."""
         return name_main_task(self.task) != self.task
 
     def has_other_tenant(self, info: JobInfo) -> bool:
@@ -82,7 +82,7 @@ async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
 
 
 def may_take_over(info: JobInfo) -> bool:
-    """Check whether the job begins a refresh that the user has confirmed."""
+    """Check whether the job may take a table over from deleted tasks. That needs a refresh that the user confirmed."""
     job = info.job
     return bool(job.past and job.past.may_take_over) and job.key.kind != JobKind.PUBLISH and _can_take_over(info)
 
@@ -173,9 +173,10 @@ def list_other_writers(identities: Mapping[str, str]) -> list[OtherWriter]:
 async def _read_other_writers(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> list[OtherWriter]:
-    """List the tasks that a new one meets in its sink.
+    """List the other writers of a sink. It normally names them only to a task that has no identity there.
 
-    A run that has failed may have left an identity, to which the sink lists nobody. So a takeover asks for all writers.
+    A failed first run may have left an identity, so a job that may take the table over asks for all writers. If that
+    list may be incomplete, the result is empty.
     """
     identities = history.others
     has_only_tried = history.identity and not history.run
@@ -201,10 +202,11 @@ async def is_restart_in_shared_table(
 
 
 async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiable, task: str) -> None:
-    """Tell the user that starting over cannot replace the rows of deleted tasks. Raises Permanent for an append.
+    """Handle a task that starts over in a table to which deleted tasks have written.
 
-    A sink cannot tell an earlier name of this task from a task with another source, whose rows may be the only copy.
-    So the user must empty the table. The task then takes it over, and later refreshes work as usual.
+    Their rows cannot be replaced: a sink cannot tell an earlier name of this task from a task with another source,
+    whose rows may be the only copy. So an upsert gets a warning, and an append raises Permanent. Once the user has
+    emptied the table, the task takes it over, unless other writers may still exist.
     """
     info = plugins.info
     writers = list_other_writers(await read_all_writers(plugins, index))
@@ -232,10 +234,11 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
 
 
 def accepts_mask_keys(plugins: JobPlugins, index: int, history: SinkHistory) -> bool:
-    """Check whether a small run may join the other writers without `require_same_mask_keys`, and leave only a receipt.
+    """Check whether a small run may join the other writers of a table without `require_same_mask_keys`.
 
-    A sink may not list the tasks that have only a receipt. So the first task that uses a secret leaves its identity,
-    unless the list is already too long to show it.
+    It may not if one of its mask keys differs from theirs. Nor may the first task that uses a secret, unless the sink's
+    list of writers is full. That task must store an identity for later tasks to compare with, and a small run may leave
+    only a receipt, a short record that the sink need not list.
     """
     used = _list_used_bindings(plugins.info, index, history)
     if used is None:
@@ -248,7 +251,10 @@ def accepts_mask_keys(plugins: JobPlugins, index: int, history: SinkHistory) -> 
 async def require_same_mask_keys(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> None:
-    """Raise Permanent if a new task would add its hashes to those that other tasks have made with another key."""
+    """Raise Permanent if a new task would add its hashes to those that other tasks have made with another key.
+
+    Before it raises, the job forgets the mask keys that it has recorded, so that a retry may use others.
+    """
     if not _find_changed_mask_key(plugins, index, history):
         return
     # The user may have emptied the table in order to change the key. The first task that writes there then removes the

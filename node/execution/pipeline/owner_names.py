@@ -9,7 +9,10 @@ from plugins.shared.tables.scopes import name_main_task, name_shared_owner
 
 
 async def insert_owner_name(plugins: JobPlugins, error: Exception) -> None:
-    """Replace the id in the text of an `OwnedByTask`, or of the `TableError` that was made from one."""
+    """Replace the other task's id by its name, in place, in the message of a sink's refusal.
+
+    This applies to an `OwnedByTask` and to an error that one has caused. Other errors are left alone.
+    """
     refusal = error if isinstance(error, OwnedByTask) else error.__cause__
     if not (isinstance(error, CollectError) and isinstance(refusal, OwnedByTask)):
         return

@@ -167,12 +167,12 @@ class Pipeline:
             self.progress.is_first_pass = False
 
     def _find_start_position(self) -> Position:
-        """Return the position to read from.
+        """Return the position at which this pass over the source begins. It is normally the lowest of the sinks.
 
-        The first reading starts at the checkpoint that the steward knows, even if the sinks have committed
-        more. If a node died between a commit and its report, that commit's counts were lost; reading again recovers
-        them. The highest value of the incremental field then comes from the last sink, if that sink stored it. The
-        source may have changed since, and a cursor above the rows in the sink would skip rows.
+        If the source repeats its row batches exactly, the first pass starts at the checkpoint that the steward knows,
+        even if the sinks have committed more. If a node died between a commit and its report, that commit's counts were
+        lost; reading again recovers them. The highest value of the incremental field then comes from the last sink, if
+        that sink stored it. The source may have changed since, and a cursor above the rows in the sink would skip rows.
         """
         lowest = self._sinks.lowest_position
         unreported = self.progress.is_first_pass and lowest is not None
@@ -223,7 +223,7 @@ class Pipeline:
         await self._source.close()
 
     async def _finish_run(self) -> None:
-        """Let the sinks publish the run with their last commit, if they can."""
+        """Let the sinks publish the run with their last commit, if they can and the job need not stop at once."""
         if self._control.stop_reason is not StopReason.STOP:
             await self._await_background_commit()
             to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)

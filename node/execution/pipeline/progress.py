@@ -47,7 +47,7 @@ def _name_target(letter: DeadLetter, target: str) -> DeadLetter:
 
 
 class FinalProgress(TypedDict):
-    """The fields of a job's last report that its pipeline knows; see `BaseReport`."""
+    """The fields of a job's last report that describe its progress, such as position and counts; see `BaseReport`."""
 
     position: Any
     initial_records: int | None
@@ -126,7 +126,10 @@ class ShardProgress:
         return self._live.read > 0
 
     def count_publishable_records(self) -> int | None:
-        """Count the sink's records after a commit. None if the run may not be published, or dead letters wait."""
+        """Count the records that the sink would hold after the next commit.
+
+        Returns None if the run may not be published, or if it has uncommitted dead letters.
+        """
         live = self._live
         records = (self._initial_records or 0) + live.written
         obstacle = explain_unusable_run(live.read, records, live.drops, min_records=self._job.min_records)
@@ -134,9 +137,10 @@ class ShardProgress:
         return None if obstacle or self.letters.uncommitted else records
 
     def on_sinks_opened(self, stored: Checkpoint) -> None:
-        """Adopt what the last sink has committed. Raises SinkConflict if it has lost records that cannot be read again.
+        """Adopt the record count and the highest cursor value that the last sink has committed, which are in `stored`.
 
-        That includes the highest cursor value, because the node that committed it may have died before reporting it.
+        The node that committed them may have died before reporting them. A job of the kind "shard" then sends a report.
+        Raises SinkConflict if the sink has lost records that cannot be read again.
         """
         has_lost_records = False
         if stored.committed_records is not None:
@@ -214,7 +218,10 @@ class ShardProgress:
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
-        """Write dead letters to the task's ledger. Returns False if reports must carry them. Raises Retryable."""
+        """Write dead letters to the task's ledger, and return True. Raises Retryable if the ledger cannot store them.
+
+        Returns False in a replay, or if there is no ledger. The job's reports must then carry the dead letters.
+        """
         job = self._job
         ask = self._plugins.process_host.ask
         if ask is None or job.replay:
@@ -327,7 +334,7 @@ class ShardProgress:
                 counts.add_notices(source.select_warnings())
 
     def keep_uncommitted_letters(self) -> None:
-        """Put the dead letters of uncommitted batches into the last report as well: they are why the shard fails."""
+        """Add the uncommitted dead letters to the last report, so that the user sees why the shard has failed."""
         self.counts.dead = self.letters.count
         self._unsent_letters += self.list_uncommitted_letters()
 

@@ -6,7 +6,7 @@ in a restore. Whatever calls that into question is a *doubt*. While a table has 
 A doubt outlasts its cause: a restored source soon passes the cursor again, and the copy is then the only place that has
 the lost rows. It ends when the user dismisses it, when a full refresh is published, or when no row is at stake.
 
-The record is part of the identity in the sink, not of a bookmark, because a nightly run with a cursor and a weekly run
+The record is part of the identity in the sink, not of a bookmark, because a command with a cursor and its twin
 without one have different bookmarks and must share it. Doubts count only once the job has had a cursor.
 """
 
@@ -36,7 +36,7 @@ DELETED_KEY_DAYS = 35
 
 
 def needs_provenance(info: JobInfo, index: int) -> bool:
-    """Check whether the job upserts, and its source does not report deletes itself."""
+    """Check whether the job keeps a `Provenance`: it upserts, is not at a site, and its source reports no deletes."""
     if info.spec.sink[index].get("mode") != "upsert" or info.job.site:
         return False
     return not (info.source_class.captures_changes or info.source_class.compares_runs)
@@ -82,7 +82,11 @@ async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable)
 
 
 async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) -> None:
-    """Notice that the source went back, in a run without a cursor such as a reload, by comparing it with the copy."""
+    """Note in `SourceFindings` if the source's highest cursor value is below the sink's, as after a restore.
+
+    This applies only to an incremental run with `on_delete` that has no stored cursor to compare, such as a reload. If
+    a transform changes the cursor field, it notes that the two cannot be compared.
+    """
     info = plugins.info
     findings = plugins.source_findings
     if not (sweeps_by_keys(info, index) and info.job.cursor is None and findings.highest is not None):
@@ -95,19 +99,26 @@ async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) ->
 
 
 async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, before: Provenance | None) -> None:
-    """Raise no doubt if the source is below the cursor only by rows that a weekly run has already deleted."""
+    """Clear the finding that the source went back in time, if rows that were deleted from both ends explain it.
+
+    That is so if an earlier run had `on_delete`, and the task's only sink has no higher cursor value than the source. A
+    run that compares keys keeps the finding.
+    """
     info = plugins.info
     findings = plugins.source_findings
     # A run that compares keys sees for itself that no row is at stake. Several sinks share the findings.
-    is_nightly = before and before.has_deleted and not sweeps_by_keys(info, index) and len(info.spec.sink) == 1
-    if is_nightly and findings.rewind and findings.highest is not None:
+    follows_sweep = before and before.has_deleted and not sweeps_by_keys(info, index) and len(info.spec.sink) == 1
+    if follows_sweep and findings.rewind and findings.highest is not None:
         stored = await find_highest_value(plugins, index, sink)
         if ordering.to_sort_key(stored) is not None and not is_below(findings.highest, stored):
             findings.rewind = ""
 
 
 def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, history: SinkHistory) -> Provenance:
-    """Return the provenance that holds from the job's run on. All jobs of a run may repeat this."""
+    """Return the provenance `before`, updated with the source, the new doubts and the dismissals of the job's run.
+
+    It stores nothing, and each job of a run may call it again on the result.
+    """
     info = plugins.info
     findings = plugins.source_findings
     job = info.job
@@ -154,7 +165,11 @@ def _apply_refresh(before: Provenance, history: SinkHistory) -> Provenance:
 
 
 def _hides_added_rows(before: Provenance, info: JobInfo, index: int, history: SinkHistory) -> bool:
-    """Check whether the run records a new count of an untracked table without having compared the last one."""
+    """Check whether this run erases the only evidence that somebody has inserted rows by hand.
+
+    If the sink does not record the job's keys, only a row count above that of the last run shows such rows. A later
+    full run overwrites that count, and may not have compared it.
+    """
     is_later_full_run = info.job.mode == "full" and history.run not in ("", info.job.sink_run)
     return is_later_full_run and before.has_untracked_rows and not will_track_keys(before, info, index)
 
@@ -162,7 +177,11 @@ def _hides_added_rows(before: Provenance, info: JobInfo, index: int, history: Si
 def infer_provenance(
     info: JobInfo, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
 ) -> Provenance:
-    """Build the provenance of rows that were written without one; see `TaskIdentity.provenance`."""
+    """Build a provenance for published rows that have none, as when an older release has written them.
+
+    It has a doubt if they came from another source, or if runs with a cursor have kept rows that `on_delete` would now
+    remove.
+    """
     provenance = Provenance(generation=history.generation, has_cursor=had_cursor)
     if not is_same_source:
         return replace(provenance, doubts={"other-source": build_dismissal_id("other-source")})
@@ -172,14 +191,21 @@ def infer_provenance(
 
 
 def suspect_added_rows(before: Provenance, history: SinkHistory, doubt: Doubt) -> Provenance:
-    """Add a doubt about rows that were inserted by hand, even if the last run was a full refresh."""
+    """Return the provenance with `doubt`, which says that rows may have been inserted by hand.
+
+    A full refresh that was just published is applied first, so that it does not clear the new doubt.
+    """
     before = _apply_refresh(before, history)
     doubts = before.doubts | {doubt: build_dismissal_id(history.run)}
     return replace(before, generation=history.generation, doubts=doubts)
 
 
 def _describe_source(info: JobInfo) -> dict[str, str]:
-    """Return `Provenance.source`. A task with other transforms is still the same job, but a command may not be."""
+    """Return the digests for `Provenance.source`, by which a later run notices that it reads other rows.
+
+    For a task they cover the source's options. For a command they cover its rows, filter and transforms, because a
+    command with other transforms may be another job.
+    """
     spec = info.spec
     if info.job.run_policy.tracks_edits:
         options = drop_operational_options(info.source_class, spec.source)

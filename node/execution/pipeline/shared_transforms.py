@@ -34,7 +34,7 @@ StepResults = list[Batch]
 
 
 def can_share_transforms(info: JobInfo) -> bool:
-    """Check whether one instance of each transform may serve many tasks. The user's code may remember its rows."""
+    """Check whether one instance of each transform may serve many tasks. User code cannot, as it may keep state."""
     classes = (info.registry.get_transform(str(table["plugin"])) for table in info.spec.transform)
     return all(issubclass(plugin, TransformsManyRuns) for plugin in classes)
 
@@ -61,7 +61,10 @@ class SharedTransforms:
             self._queue_key = SharedTransforms, *(_describe_transform(each, reads_clock) for each in self._transforms)
 
     async def transform_batch(self, small_task: JobPlugins, batch: Batch) -> Batch | None:
-        """Return what `ShardTransforms.apply` would for this small task. None: it needs its own transforms."""
+        """Transform a row batch of one small task, with the result that `ShardTransforms.apply` would give.
+
+        Returns None if that would cause a dead letter, a notice or an error. The task then needs its own transforms.
+        """
         results = None
         if self._queue_key is None:
             with suppress_shortcut_error(small_task.notices.log_event):
@@ -79,7 +82,10 @@ class SharedTransforms:
             return None
 
     def apply_steps(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
-        """Send row batches through all transforms. If one has a notice, none has a result. Raises any error."""
+        """Send row batches through all transforms, and return the results for each. Errors are not caught.
+
+        If a transform would report a notice about any of the row batches, the result is None for all of them.
+        """
         steps: list[StepResults] = [[] for _ in batches]
         for transform in self._transforms:
             given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]

@@ -154,7 +154,11 @@ async def verify_sink(
 async def _settle_start(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, *, may_rewind: bool
 ) -> tuple[SinkFindings, TableStart]:
-    """Raise SinkConflict unless the run may write to the sink. It may first take the sink over from deleted tasks."""
+    """Gather the findings about a sink, and return them with the answer of `decide_start`.
+
+    If the answer is to take the sink over from deleted tasks, do that and ask again. Raises SinkConflict if the run
+    must not write to the sink.
+    """
     findings = await gather_sink_inputs(plugins, index, sink, task, may_rewind=may_rewind, has_taken_over=False)
     start = decide_start(findings.inputs)
     if start.action is StartAction.TAKE_OVER:
@@ -293,7 +297,10 @@ async def _has_stale_rows(info: JobInfo, index: int, sink: Verifiable, state: Si
 
 
 async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, state: SinkState, past: TaskPast) -> None:
-    """Complete the bindings that the identity must have before the first row is written."""
+    """Adopt the mask keys that the sink has recorded, and record the job's own where there are none yet.
+
+    The identity must have them before the first row is written.
+    """
     info = plugins.info
     if identity := state.identity:
         recover_bindings(plugins, identity.mask_keys, state.history, is_own=identity.created_ms in past.created_ms)
@@ -307,7 +314,10 @@ async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, sta
 
 
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
-    """Read the history of a sink if its published run decides which mask keys it has. Otherwise it is empty."""
+    """Read the history of a sink, whose published run tells which mask keys its rows were hashed with.
+
+    The result is empty if the job hashes nothing, follows a log or runs at a site.
+    """
     info = plugins.info
     if not has_mask_keys(info) or info.follows_log or info.job.site:
         return SinkHistory()
@@ -326,8 +336,9 @@ async def read_sink_history(plugins: JobPlugins, index: int) -> SinkHistory:
 def needs_fingerprint(info: JobInfo, index: int) -> bool:
     """Check whether the run stores a fingerprint of its rows, so that the next copy notices the changes of others.
 
-    A copy that keeps rows needs none, because starting it over is always confirmed. Neither does a stated
-    replacement, which is never confirmed. Steps may change the rows.
+    Only a full `collect copy` that replaces its rows by default does. A copy that keeps rows always asks the user
+    before it starts over, and one with the write mode "replace" never asks. A copy with `[[steps]]` stores none either,
+    because they may change the rows, and nor does a target.
     """
     is_replaced = (
         info.job.run_policy.inspects_sinks_first and info.spec.mode == "full" and not info.keeps_deleted_rows(index)
@@ -338,7 +349,7 @@ def needs_fingerprint(info: JobInfo, index: int) -> bool:
 
 
 async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
-    """After a publish, note what the destination holds, so that the next copy notices the changes of others."""
+    """After a publish, store a fingerprint of the rows in the sink, so that the next copy notices edits by others."""
     info = plugins.info
     if isinstance(sink, Verifiable) and (fingerprint := await read_fingerprint(info, plugins.notices, sink, "")):
         await sink.write_identity(info.job.key.task, encode_published_identity(plugins, index, fingerprint))
@@ -427,7 +438,10 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
 
 
 async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool:
-    """Check whether a full copy has more rows than its last run wrote. `read_content` may stop counting early."""
+    """Check whether a full copy has more rows than the `copied_rows` of its last run. False if either is unknown.
+
+    It counts them anew, because `read_content` may stop counting early.
+    """
     if copied_rows is None or not isinstance(sink, Comparable):
         return False
     return (await sink.count_copy(CopyContext(task=task)) or 0) > copied_rows
@@ -448,7 +462,10 @@ def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
 
 
 async def read_fingerprint(info: JobInfo, notices: JobNotices, sink: Sink, previous: str) -> str:
-    """Call `compute_fingerprint`. If the destination cannot be read, warn and return ""."""
+    """Let the sink compute a fingerprint of the task's rows. `previous` is the stored one, or "".
+
+    Returns "" if the sink is not `Comparable`. If its rows cannot be read, it warns and returns "" too.
+    """
     if not isinstance(sink, Comparable):
         return ""
     try:
@@ -461,10 +478,15 @@ async def read_fingerprint(info: JobInfo, notices: JobNotices, sink: Sink, previ
 async def require_shards(
     info: JobInfo, notices: JobNotices, index: int, sink: Verifiable, reported: Mapping[str, int]
 ) -> None:
-    """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
+    """Check that the sink has every finished shard at the position that the shard reported.
 
-    `reported` maps each shard to the `hash_position` of that position. If the source is a queue, which cannot deliver
-    lost records again, SinkConflict is raised instead.
+    `reported` maps each shard to the `hash_position` of that position. Nothing is raised if a newer run has been
+    published. If the source cannot be read again, only the last sink is checked, and not with `--accept-sink`.
+
+    Raises:
+        ShardsLost: If shards must run again. What is left of them is discarded, and an alert is sent.
+        SinkConflict: If records are lost that the source, such as a queue, cannot deliver again.
+
     """
     job = info.job
     past = info.job.past

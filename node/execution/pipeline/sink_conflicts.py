@@ -1,4 +1,4 @@
-"""Words the refusals that `decide_start` gives with the sink open, and names their remedies."""
+"""Builds the error messages, with their remedies, for a run that `decide_start` does not let write to a sink."""
 
 import datetime as dt
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ class _Explanation:
     Attributes:
         risk: What the user accepts by continuing with the rows that the sink has.
         repair: How to get the missing rows without a full refresh, if there is a way.
-        is_overlap: Two commands have met. Repeating the loser is enough, as the `text` says.
+        is_overlap: Two commands ran at the same time. The `text` says to repeat this one, and no remedy is added.
 
     """
 

@@ -56,7 +56,7 @@ class SinkState:
 
 @dataclass(frozen=True, kw_only=True)
 class SinkFindings:
-    """The `inputs` for `decide_start`, and the details with which its answer is worded and carried out.
+    """The `inputs` for `decide_start`, and the details needed to explain its answer and to carry it out.
 
     Attributes:
         owners: Set if the table belongs to other tasks.
@@ -176,8 +176,9 @@ async def _find_identity(
 def _is_unused_identity(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
     """Check whether an earlier task with this id has stored its identity, but has never published.
 
-    A `collect copy` leaves that behind for a table that fails. Its generation must be lower too: the sink then cannot
-    take its commits for those of this task, and of two tasks that begin at the same time one is still stopped.
+    A `collect copy` leaves that behind for a table that fails. The identity must also have a lower generation than the
+    job. Otherwise the sink could take its commits for those of this task, or two tasks that begin at the same time
+    could both go on.
     """
     is_earlier = identity.created_ms < past.created_ms[0] and identity.generation < job.generation
     return is_earlier and not history.run and not identity.belongs_to_task(past)
@@ -207,7 +208,8 @@ def _find_owner(
 def _is_foreign(info: JobInfo, past: TaskPast, state: SinkState) -> bool:
     """Check whether the sink was written by another task with the same id.
 
-    Ids derive from names, and all first runs have the same id. So the sink would take that task's run for this one.
+    That can happen because ids derive from names. All first runs have the same id too, so without this check the sink
+    would take that task's run for this one.
     """
     job = info.job
     identity = state.identity
@@ -264,7 +266,11 @@ def _has_job_begun(job: Job) -> bool:
 
 
 def _has_missed_edit(job: Job, spec: TaskSpec, past: TaskPast, identity: TaskIdentity) -> bool:
-    """Check whether a stream should have started over. It cannot, if the plan that has copied it was never recorded."""
+    """Check whether the sink keeps rows of this stream that the task has written with other transforms.
+
+    An edit of the transforms normally makes a stream start over. It does not if the mesh has no record of the run that
+    copied the stream, so that this run takes itself for the first.
+    """
     is_first = bool(job.stream and job.stream.name) and not (past.last_run or job.reload)
     has_own_rows = identity.keeps_rows and identity.created_ms in past.created_ms
     return is_first and has_own_rows and identity.transforms != hash_transforms(spec)
@@ -288,7 +294,10 @@ def _compare_bookmark(info: JobInfo, past: TaskPast, state: SinkState) -> Bookma
 
 
 def _continues_bookmark(job: Job, past: TaskPast, state: SinkState) -> bool:
-    """Check whether the run begins where the sink says. A command has decided what to do without a bookmark."""
+    """Check whether the run continues from a bookmark that a command has left in the sink.
+
+    It also counts if a command has found no bookmark, because the command has then decided how to start.
+    """
     history = state.history
     if history.bookmarks and not (state.identity and state.identity.is_command):
         return False  # a task has taken them over
@@ -320,7 +329,10 @@ def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, id
 async def _check_newest_rows(
     info: JobInfo, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> RowCheck | None:
-    """Let the sink look up its newest rows. Returns None if it has not marked any for this kind of job."""
+    """Let the sink count its rows and look up the newest ones of the last run, which shows a loss or a restore.
+
+    Returns None if the sink does not record the newest rows of this kind of job.
+    """
     if not (isinstance(sink, TracksNewestRows) and info.choose_marked_field(index)):
         return None
     check = await sink.check_rows(task, info.job.generation)
@@ -328,7 +340,7 @@ async def _check_newest_rows(
 
 
 def _has_namesakes(history: SinkHistory) -> bool:
-    """Check whether jobs with one name, and so one id, fill the table. A full run of the same rows does not count."""
+    """Check whether several commands with one name, and so one task id, fill the table. Twins count as one."""
     bookmarks = decode_bookmarks(history.bookmarks).values()
     sources = {(bookmark.rows or bookmark.source, bookmark.transforms) for bookmark in bookmarks}
     cursors = sum(bookmark.after is not None for bookmark in bookmarks)
@@ -364,7 +376,11 @@ def find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity |
 async def _find_missing_records(
     info: JobInfo, notices: JobNotices, sink: Verifiable, task: str, *, accept: bool
 ) -> str:
-    """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
+    """Describe the published records that the sink has lost; "" if there are none, or if `accept` accepts the loss.
+
+    If a change stream mirrors several tables, a loss gives a warning and an alert, and the result is "", so that the
+    other tables go on.
+    """
     spec = info.spec
     if not (info.follows_log and holds_mirror(spec, info.registry) and has_several_streams(spec, info.source_class)):
         return await sink.verify_published(task, accept=accept)
@@ -385,7 +401,7 @@ async def _find_missing_records(
 
 
 def describe_missing_rows(info: JobInfo, missing: str) -> str:
-    """Word the warning for a mirror of several tables."""
+    """Return the warning that a change stream which mirrors several tables has lost the rows described by `missing`."""
     refresh = info.suggest_rerun().narrow("TABLE", at_site=bool(info.job.site))
     return f"published rows are missing: {missing}; unless the task loads it again by itself, {refresh}"
 

@@ -144,9 +144,10 @@ class ShardSink:
             self._removals.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
 
     async def commit(self, to: Checkpoint | None) -> int:
-        """Commit, unless the sink refuses records. These become dead letters; returns how many there are.
+        """Commit up to the checkpoint `to`, or only flush if it is None. Returns 0 on success.
 
-        Without a checkpoint, only flush.
+        If the sink refuses records, nothing is committed. They become dead letters, their number is returned, and the
+        caller must commit again.
         """
         expected = self.cipher.encrypt(self.position) if self._opened_at is None else self._opened_at
         try:
@@ -182,12 +183,18 @@ class ShardSink:
         self._has_announcement = False
 
     async def collect_earlier_rejects(self, batch: Batch) -> None:
-        """Collect the records that the sink rejects in a row batch before its position, without writing."""
+        """Find out, without writing, which records the sink rejects in a row batch that it has already committed.
+
+        The node that committed it may have died before it reported these dead letters.
+        """
         if self.earlier_rejects is not None:
             await self._deliver_batch(self.plugin.check_batch, batch, self.earlier_rejects)
 
     def adopt_earlier_rejects(self, letters: DeadLetters) -> None:
-        """Count the rejects collected so far: they come from exactly the batches that the sink has committed."""
+        """Move the records found by `collect_earlier_rejects` into `letters`, and stop collecting them.
+
+        Call it when the source is exactly at the sink's position. Only then do they match what the sink has committed.
+        """
         if self.earlier_rejects is not None:
             letters.merge_letters(self.earlier_rejects)
             self.earlier_rejects = None
@@ -266,7 +273,10 @@ class ShardSinks:
         self.opened_at = await sink.open(context)
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
-        """Handle the end of the source. A subclass may publish the run. `records` is None if it must not."""
+        """Called at the end of the source, so that a subclass can publish the run together with the commit up to `to`.
+
+        `records` is the run's record count, or None if the run must not be published yet. This class does nothing.
+        """
 
     @property
     def has_position(self) -> bool:
@@ -287,7 +297,10 @@ class ShardSinks:
         return next(sink.position for sink in reversed(self._sinks) if not sink.finished)
 
     def activate_at_position(self, start: Position, letters: DeadLetters) -> None:
-        """Start writing to the sinks whose position is `start`."""
+        """Start writing to the sinks whose position is `start`, and add the records they rejected before to `letters`.
+
+        If the source cannot be read again or captures changes, all sinks start, whatever their positions.
+        """
         for sink in self._sinks:
             if sink.active or sink.finished:
                 continue
@@ -296,7 +309,10 @@ class ShardSinks:
                 sink.adopt_earlier_rejects(letters)
 
     def on_source_end(self, position: Position, letters: DeadLetters) -> None:
-        """Handle the end of the source at `position`: the sinks at this position get no further row batch."""
+        """Add to `letters` the records rejected by the inactive sinks that had committed the source up to its end.
+
+        `position` is that end. No row batch starts there, so `activate_at_position` has not done it.
+        """
         for sink in self._sinks:
             if not sink.active and not sink.finished and is_same_position(sink.position, position):
                 sink.adopt_earlier_rejects(letters)
@@ -329,7 +345,10 @@ class ShardSinks:
 
     @property
     def swaps_several_tables(self) -> bool:
-        """Whether the next commit, or the one that has failed, makes several loads visible."""
+        """Whether the next commit, or the one that has failed, makes several tables of a change stream visible.
+
+        Such a table is loaded under a hidden name, and then swapped in.
+        """
         return any(sink.swaps > 1 for sink in self._sinks)
 
     @property
@@ -380,7 +399,7 @@ class ShardSinks:
         return taken
 
     async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
-        """Give a row batch that `removes` to the sinks with these indexes, or warn that they cannot take it."""
+        """Delete the rows with the keys in `removal` from the sinks with these indexes. Warn if one cannot delete."""
         for index in indexes:
             sink = self._sinks[index]
             if removal is None or not sink.active:
@@ -407,7 +426,7 @@ class ShardSinks:
                     await on_refused(refused if sink is self._sinks[-1] else 0)
 
     async def commit_empty_stream(self) -> None:
-        """At the end of a source whose position has not moved, commit the schema that it has announced."""
+        """Commit the schema of a stream that has ended without records, so that it gets an empty table in each sink."""
         for sink in self._sinks:
             self.step = sink.step
             await sink.commit_empty_stream()

@@ -50,7 +50,7 @@ class ShardSource:
         return replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
 
     def check_continuation(self) -> None:
-        """Raise Permanent if the open source cannot add to the rows that a sink has of this shard."""
+        """Raise Permanent if a connection was changed during the run, so that the shard must not add to its rows."""
         self._plugins.credentials.refuse_moved_connections()
 
     def start_reading(self, context: CollectContext) -> None:
@@ -127,7 +127,8 @@ class ReadAheadSource(ShardSource):
     ) -> None:
         """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the row batches so far.
 
-        Raises the error of the source. After the first batch it is kept instead, so that a pipeline commits them first.
+        An error of the source is raised only if no row batch has been read yet. Otherwise it is kept for later, so that
+        a pipeline can commit the earlier row batches first.
         """
         self.plugin = plugin = await self._create()
         self._context = context

@@ -22,10 +22,10 @@ async def read_rows_by_key(
     keys: Sequence[Sequence[Any]],
     samples: Mapping[str, Any] | None = None,
 ) -> AsyncGenerator[Batch, None]:
-    """Yield at least the published rows that have these keys, which are in their JSON form.
+    """Yield the published rows of a sink that have these keys, given in their JSON form. Other rows may come too.
 
-    A time that the sink has converted is given back as the source has it, in the key and in the fields for which
-    `samples` has a value of the source.
+    If the sink has converted times to another zone, they are converted back: in the key, and in the fields for which
+    `samples` has a value from the source. A sink that is not `Comparable` yields nothing.
     """
     key = plugins.info.spec.sink[index]["key"]
     if scope := plugins.info.scope:

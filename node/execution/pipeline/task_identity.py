@@ -106,7 +106,11 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return self.is_command and not self.is_exclusive and (self.request, self.row_filter, self.transforms) == wanted
 
     def belongs_to_task(self, past: TaskPast) -> bool:
-        """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
+        """Check whether the task with this `past` has stored the identity, by the time of its submit.
+
+        A submit that a client repeats after a crash gets a new time, so the same request counts too if it came within
+        `RESUBMIT_WINDOW_MS`.
+        """
         repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
         return self.created_ms in past.created_ms or (repeated and self.request == past.request)
 
@@ -162,9 +166,10 @@ def encode_identity(identity: TaskIdentity) -> str:
 
 
 def decode_identity(text: str) -> TaskIdentity | None:
-    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run.
+    """Decode an identity, or return None if the text is empty or damaged.
 
-    Raises Permanent if another version has stored it. This also protects the sinks that store no format themselves.
+    Raises Permanent if it has another state format than this release. This also protects the sinks that store no format
+    themselves.
     """
     try:
         identity = msgspec.json.decode(text, type=TaskIdentity)

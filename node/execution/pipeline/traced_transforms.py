@@ -55,10 +55,11 @@ class _Rejections(DeadLetters):
 
 
 class TracedTransforms(ShardTransforms):
-    """The transforms of one stream.
+    """The transforms of one stream, which can trace each result to its record and compute keys for deletes.
 
     Attributes:
-        is_opaque: Whether a transform could not tell what it makes of a key.
+        is_opaque: Whether a transform was found to be *opaque*: like a Python function, it cannot compute its result
+            from the key alone.
         changes_keys: Whether an opaque transform was seen to change a key.
 
     """
@@ -77,7 +78,10 @@ class TracedTransforms(ShardTransforms):
         self._declares_fields = plugins.info.source_class.declares_fields
 
     def apply_marked(self, batch: Batch, letters: DeadLetters, marks: Marks) -> Batch:
-        """Transform rows, and add their `marks` to dead letters. Without `origins`, all get the first row's marks."""
+        """Transform a row batch, and add to each dead letter the fields that `marks` returns for its row.
+
+        If the row batch has no `origins`, all dead letters get the fields of the first row.
+        """
         self._marks = marks
         self._rejected = set()
         return self.apply(batch, letters)
@@ -123,10 +127,10 @@ class TracedTransforms(ShardTransforms):
         return replace(rejected, raw={**rejected.raw, **self._marks(origin)})
 
     def map_keys(self, batch: Batch, *, probes: bool) -> TracedRows:
-        """Return what follows from records that have only some fields; see `Transform.apply_to_keys`.
+        """Transform records that have only some fields, such as the keys of deleted rows; see `apply_to_keys`.
 
-        With `probes`, opaque transforms are called with None in the other fields. Otherwise they are assumed to change
-        nothing.
+        A transform that cannot do that sets `is_opaque`. With `probes`, it is called with None in the other fields.
+        Otherwise it is assumed to change nothing.
         """
         batch = _number_records(batch)
         for index, transform in enumerate(self._transforms):
@@ -156,7 +160,8 @@ class TracedTransforms(ShardTransforms):
     def find_keys(self, batch: Batch, key: Sequence[str]) -> TracedRows:
         """Return the keys that rows have after the transforms, if the batch has only some of their fields.
 
-        Where the probe of an opaque transform gives nothing, the key is taken to be unchanged; see `verify_keys`.
+        A transform that needs whole rows is called with None in the other fields. If that gives no result, the key is
+        taken to be unchanged, unless `verify_keys` has set `changes_keys`.
         """
         unchanged = self.map_keys(batch, probes=False)
         if not self.is_opaque:
@@ -171,7 +176,10 @@ class TracedTransforms(ShardTransforms):
         return TracedRows(replace(batch, records=records, origins=origins, schema=Schema(fields)), ())
 
     def verify_keys(self, rows: Batch, given: Sequence[str], result: Sequence[Record], key: Sequence[str]) -> bool:
-        """Check that `find_keys` gives the keys of the `result` of these rows, if it gets only the fields `given`."""
+        """Check that `find_keys` gives the keys of the `result` of these rows, if it gets only the fields `given`.
+
+        Sets `changes_keys` unless the transforms that need whole rows are seen to keep the keys.
+        """
         if not result or self._has_declared_key:
             return True
 
@@ -188,7 +196,10 @@ class TracedTransforms(ShardTransforms):
         return stored <= collect_row_keys(self.find_keys(batch, key).batch.records, key)
 
     def derives_key(self, rows: Batch, source_key: Sequence[str], key: Sequence[str]) -> bool:
-        """Check that the key of the results is made of the whole primary key, and of no other field of these rows."""
+        """Check that the transforms compute `key` from the fields of `source_key`, and need all of them.
+
+        Only the first of the `rows` is tested.
+        """
 
         def suffices(given: Collection[str]) -> bool:
             sample = narrow_batch(replace(rows, records=take_records(rows.records, [0])), given)
@@ -198,7 +209,7 @@ class TracedTransforms(ShardTransforms):
         return suffices(source_key) and not any(map(suffices, parts))
 
     def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[RowKey], key: Sequence[str]) -> bool:
-        """Check that the opaque transforms have left the keys of these rows as they are.
+        """Check that the transforms which need whole rows, such as Python functions, have kept these rows' keys.
 
         A transform may give each row the key of another, as `id + 1` does. So once, a few rows are transformed again on
         their own.
@@ -226,9 +237,9 @@ class TracedTransforms(ShardTransforms):
 
 
 def _keep_key(probed: Record, key: Sequence[str]) -> Record:
-    """Return only the key fields of a probe's result, because its other fields are made up.
+    """Return only the key fields of a record that `_probe_step` has computed, because its other fields are made up.
 
-    A history may have no key. It then gets the fields that have a value.
+    If there is no key, as in some histories, or the record lacks a part of it, return the fields that have a value.
     """
     if key and set(key) <= probed.keys():
         return {name: probed[name] for name in key}

@@ -53,7 +53,10 @@ class TransformThread:
         return result
 
     def call_on_loop(self, step: Callable[[], T]) -> T:
-        """From the thread, call a step that need not be thread-safe, such as a transform of another package."""
+        """From the thread, run `step` in the event loop and wait for its result.
+
+        This is for code that may not be thread-safe, such as a transform of another package.
+        """
 
         async def call() -> T:
             self._require_job()

@@ -129,9 +129,10 @@ class ShardTransforms:
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
 
     def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
-        """Declare the key fields of a table without rows. Only these are known of a function's result.
+        """Give `result`, the transformed row batch of an empty table, a schema with only its key fields.
 
-        `received` is the row batch that the last transform got.
+        Without rows, the other fields that a Python function would return are unknown. Warns if there is no key field
+        either. `received` is the row batch that the last transform got.
         """
         if received.start is not None or received.end is not None:
             return result
@@ -145,7 +146,7 @@ class ShardTransforms:
         return msgspec.structs.replace(result, schema=Schema(fields, key))
 
     async def list_step_fields(self, batch: Batch) -> list[list[str]]:
-        """List the fields that each transform gets from this row batch, and at last those of the result."""
+        """List the fields that each transform gets from this row batch, followed by the fields of the result."""
         return await self.run_steps(lambda: self._trace_step_fields(batch))
 
     def _trace_step_fields(self, batch: Batch) -> list[list[str]]:

@@ -29,7 +29,10 @@ _RESPELLED_KINDS = ("date", "datetime", "timestamp", "time", "decimal", "uuid")
 
 
 class VersionFilter:
-    """Follows the versions of the keys that one shard writes into one sink. `dropped` counts the older records."""
+    """Leaves out the records of one shard that are older, by their cursor value, than the row with their key.
+
+    It serves one sink. `dropped` counts these records.
+    """
 
     def __init__(self, plugins: JobPlugins, index: int, field: str) -> None:
         self._plugins = plugins
@@ -109,7 +112,10 @@ class VersionFilter:
 
 
 def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | None:
-    """Return None unless the sink upserts by key, and the source may deliver records below the task's cursor."""
+    """Create the filter that keeps an older version of a row from replacing a newer one in the sink `index`.
+
+    Returns None unless an incremental task upserts by key, and its source may deliver records below the cursor.
+    """
     info = plugins.info
     section = info.spec.incremental
     table = info.spec.sink[index]

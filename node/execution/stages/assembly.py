@@ -35,8 +35,8 @@ _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, comm
 _SMALL_TASK_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
 """The stages that a job may need and still run as a small task, without a pipeline.
 
-A small task itself rejects error documents, applies transforms and reports choices. The quota and cursor stages do
-nothing in a small run without a cursor.
+A small task itself rejects error pages, applies transforms and reports the options that its source has chosen. The
+quota and cursor stages do nothing in a small run without a cursor.
 """
 
 
@@ -66,7 +66,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
 
 
 def has_only_small_task_stages(plugins: JobPlugins) -> bool:
-    """Check whether a small run can do without a pipeline; see `node.execution.jobs.small_tasks`."""
+    """Check whether the job needs no stage that a small task lacks, so that it may run without a pipeline."""
     return _SMALL_TASK_STAGES.issuperset(list_stages(plugins))
 
 

@@ -1,4 +1,4 @@
-"""The stage of a task that writes to a buffer, whose receiver adds a field to each record."""
+"""The stage of a task at a site, which writes to its node's buffer. The main mesh adds `_site` to each record."""
 
 from collections.abc import Mapping
 
@@ -17,7 +17,10 @@ from node.execution.pipeline.stage import Stage
 
 
 class BufferStage(Stage):
-    """The stage that renames a field which the receiver would overwrite, and tells the buffer of a gap in the log."""
+    """The stage of a task at a site. It renames a source field `_site`, which the main mesh would overwrite.
+
+    It also tells the node's buffer if the source database has discarded changes that were not read yet.
+    """
 
     async def apply(self, batch: Batch) -> Batch:
         return free_site_field(batch, self.plugins)
@@ -66,7 +69,7 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
 
 
 def _rename_in_markers(record: Record, names: Mapping[str, str]) -> Record:
-    """Rename the fields where a change refers to them."""
+    """Rename fields in the old key (`PREVIOUS_KEY`) and the list `UNCHANGED` of a change, in place, and return it."""
     if previous := record.get(PREVIOUS_KEY):
         record[PREVIOUS_KEY] = {names.get(name, name): value for name, value in previous.items()}
     if unchanged := record.get(UNCHANGED):

@@ -13,7 +13,10 @@ from plugins.changes.stops import StopsTables, TableStops
 
 
 class SharedNamesStage(Stage):
-    """The stage that checks the names which a change stream gives for several tables. In other runs, the plan does."""
+    """The stage that checks the field and table names which a change stream gives for several tables.
+
+    Other runs do not need it, because they check these names while they are planned.
+    """
 
     _is_binding = False
 
@@ -51,7 +54,10 @@ class MirrorStage(Stage):
 
 
 class TableStopsStage(Stage):
-    """The stage that starts an attempt over without the table that has a fault; see `plugins.changes.stops`."""
+    """The stage that restarts a change stream from its last commit, without the table that has caused an error.
+
+    The other tables then continue. See `plugins.changes.stops`.
+    """
 
     _stops: TableStops | None = None
 
@@ -65,7 +71,11 @@ class TableStopsStage(Stage):
             self._stops.add_delivery_faults(self.sinks.list_stopped_tables())
 
     async def recover(self, error: Permanent) -> bool:
-        """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
+        """Stop the table that has caused an error, and return True for a new attempt. False: the job must fail.
+
+        If a commit that made several loaded tables visible has failed, the next attempt commits them one by one to find
+        it.
+        """
         stops = self._stops
         source = self.plugins.info.spec.source
         if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
@@ -85,8 +95,9 @@ class TableStopsStage(Stage):
         return True
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
-        """Create the record of stopped tables. Failed loads are retried only for a mirror with a permanent slot.
+        """Create the record of stopped tables. Failed loads are retried only for a mirror without `temporary_slot`.
 
-        Each retry would repeat rows in a history, and would repeat all loads with a temporary replication slot.
+        A retry would repeat rows in a sink that appends changes, and would repeat all loads with a temporary
+        replication slot.
         """
         return TableStops(retries=mirrors and not self.plugins.info.spec.source.get("temporary_slot"))

@@ -1,4 +1,4 @@
-"""The stage that tells the user what a source has chosen, and proposes a key."""
+"""The stage that tells the user which options a source has chosen by itself, and proposes a key."""
 
 from collections.abc import Sequence
 
@@ -12,7 +12,10 @@ from plugins.capabilities import ChoosesOptions
 
 
 def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:
-    """Return a field such as `id` if it tells the records apart, and a sink without a key could upsert by it."""
+    """Return `[field]` if a field such as `id` is unique in `records`, and a sink without a key could upsert by it.
+
+    Otherwise return `[]`.
+    """
     could_upsert = any(
         not table.get("key") and "upsert" in info.get_sink_traits(index).modes
         for index, table in enumerate(info.spec.sink)
@@ -39,7 +42,10 @@ def report_choices(source: Source | None, notices: JobNotices, reported: str = "
 
 
 class ChoicesStage(Stage):
-    """Reports the choices of a source that `ChoosesOptions`."""
+    """The stage that tells the user which options a source has chosen by itself, such as how to page through an API.
+
+    In a command such as `collect copy`, it also proposes a key.
+    """
 
     _has_seen_records = False
     _reported_choices = ""

@@ -8,7 +8,11 @@ from plugins.capabilities import ReadsParents
 
 
 class CursorStage(Stage):
-    """The stage that gives the warnings of `rewinds` and `cursor_gaps` which depend on reading or writing the rows."""
+    """The stage that warns of data below the cursor, as far as that shows only while rows are read or written.
+
+    It warns if the source's highest value is below the cursor, if all parent records share one cursor, and if a sink
+    has added a column that earlier rows lack.
+    """
 
     def on_source_end(self) -> None:
         source = self.source.plugin

@@ -26,7 +26,7 @@ _DOCUMENT_START = re.compile(
 
 
 class ErrorDocumentStage(Stage):
-    """The stage that turns an error document into rejected rows."""
+    """The stage that rejects the rows of an error page or an error message that the source has taken for data."""
 
     async def read(self, read_next: ReadRowBatch) -> Batch:
         batch = await read_next()
@@ -36,13 +36,17 @@ class ErrorDocumentStage(Stage):
 
 
 def may_replace_by_document(info: JobInfo) -> bool:
-    """Check whether the run replaces rows, and its source could take an error document for data."""
+    """Check whether the run replaces rows, and its source could take an error page or message for data."""
     replaces = any(replaces_rows(info, index) for index in range(len(info.spec.sink)))
     return replaces and not (info.job.replay or info.source_class.reads_tables)
 
 
 def reject_error_document(info: JobInfo, batch: Batch, *, is_first: bool) -> Batch:
-    """Reject the records of a row batch that are an error page or message. `is_first`: the shard has no records yet."""
+    """Return the row batch with the records of an error page or an error message moved to `rejected`.
+
+    Such a record is dropped instead if it has no value, as `{}`. `is_first` says that the shard has not read any
+    records before this row batch.
+    """
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be

@@ -78,7 +78,10 @@ class FilteredRows:
                 self._starts_empty = False
 
     def _may_have_rows(self, history: SinkHistory) -> bool:
-        """Check whether a refresh meets unpublished rows. The sink of a small run is not checked yet."""
+        """Check whether the sink may hold rows of an earlier, unpublished run, which this refresh does not replace.
+
+        The run in the identity is compared too, because in a small run the sink may still have the earlier identity.
+        """
         identity = None if history.run else decode_identity(history.identity)
         return identity is not None and (identity.has_stale_rows or identity.run != self._info.job.sink_run)
 
@@ -165,7 +168,7 @@ class FilteredRows:
         return self._plugins.binder.is_bound(self._name_stream(batch), _REPEATED_KEY)
 
     def _trace_fields(self, batch: Batch, names: tuple[str, ...]) -> list[str]:
-        """Return the names of some fields after the transforms; none if they may drop or change one."""
+        """Return the names of some fields after the transforms; `[]` if they may drop or change one."""
         stream = Stream(name=batch.stream, schema=Schema(batch.schema.fields, names))
         return streams.trace_source_key(stream, self._steps)[0]
 
@@ -175,7 +178,10 @@ class FilteredRows:
         return bool(traced) and traced <= set(map(str.casefold, self._key))
 
     async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[RowKey, int]) -> dict[RowKey, int]:
-        """Leave out the keys whose stored rows are copies of other rows of the source than the dropped ones."""
+        """Return `gone` without the keys whose stored row is the copy of another source row than the dropped one.
+
+        It reads those rows from the sink. If it cannot, it returns all of `gone`, with a warning if keys may be shared.
+        """
         primary = self._trace_fields(batch, batch.schema.key)
         owners = await self._read_owners(batch.stream, keys, gone, primary)
         if owners is None:
@@ -193,7 +199,10 @@ class FilteredRows:
     async def _read_owners(
         self, stream: str, keys: Batch, gone: dict[RowKey, int], primary: Sequence[str]
     ) -> dict[RowKey, RowKey] | None:
-        """Map each stored key in `gone` to the source's primary key of its row. Returns None if these are unknown."""
+        """Read the sink's rows with the keys in `gone`, and map each key to its row's primary key in the source.
+
+        Returns None if no sink can be read, or if the primary keys are unknown or cannot be compared exactly.
+        """
         names = [*self._key, *primary]
         records = take_records(keys.records, list(gone.values()))
         readable = [index for index in self.indexes if self._info.get_sink_traits(index).has(Comparable)]
@@ -226,7 +235,11 @@ class FilteredRows:
             self._starts_empty = False
 
     def _map_keys(self, batch: Batch, stored: set[RowKey]) -> Batch | None:
-        """Return the key of each record after the transforms, with `origins`. None: it is unknown."""
+        """Return a row batch with the key that each record has after the transforms, ignoring their filters.
+
+        Its `origins` are the indexes of the records in `batch`. Returns None if the keys are unknown. If a Python
+        function or another opaque transform has changed a key, that is recorded for later runs.
+        """
         binder = self._plugins.binder
         stream = self._name_stream(batch)
         if self._transforms.is_opaque and binder.is_bound(stream, _CHANGED_KEY):
@@ -242,7 +255,10 @@ class FilteredRows:
         return keys if set(self._key) <= set(list_batch_fields(keys)) or not keys.records else None
 
     def _list_source_fields(self, batch: Batch) -> set[str]:
-        """List the fields that the key is probably made of. Another field may have a value that a cast rejects."""
+        """List the source fields that the key is probably made of.
+
+        Only these are transformed to find the key, because another field may have a value that a cast rejects.
+        """
         names = set(self._key)
         for plugin, options in reversed(self._steps):
             for name in list(names):
@@ -328,9 +344,10 @@ class FilteredRows:
 
 
 def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[FilteredRows]:
-    """Return one object for each key of the sinks; none unless the job is an incremental upsert that may drop rows.
+    """Return a `FilteredRows` for each distinct key of the sinks that upsert and may remove rows.
 
-    `is_resumed`: a sink has committed records of this shard.
+    It is `[]` unless the job is incremental and a transform may drop rows. `is_resumed` says that a sink has committed
+    records of this shard.
     """
     info = plugins.info
     # A replay reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.

@@ -12,9 +12,10 @@ ID_FIELDS = ("id", "_id", "uuid")
 
 
 def appends_for_lack_of_key(info: JobInfo) -> bool:
-    """Check whether a sink would upsert by default, but has neither a key nor a stated mode.
+    """Check whether an incremental run appends only because it has no key, and needs a warning from this stage.
 
-    `choose_stream_settings` warns of that if the source knows its keys, or has several streams.
+    That is so if a sink would upsert by default, but has neither a key nor a stated mode. It is False if the source
+    knows its keys or has several streams, because `choose_stream_settings` warns then.
     """
     job = info.job
     if job.since is None or not job.since.field:
@@ -33,7 +34,10 @@ def appends_for_lack_of_key(info: JobInfo) -> bool:
 
 
 class KeylessAppendStage(Stage):
-    """Warns in each run that has rows. It follows the transforms, because a key names the fields of the sink."""
+    """The stage that warns that edited rows are stored twice, because the sink has no key.
+
+    It warns in each run that has rows. It follows the transforms, because a key names the fields of the sink.
+    """
 
     _has_warned = False
 

@@ -27,9 +27,10 @@ class RateLimitStage(Stage):
 
 
 class QuotaStage(Stage):
-    """The stage that ends an attempt which has read more than a whole quota of its tenant.
+    """The stage that ends an attempt which has read more bytes than a whole quota of its tenant allows.
 
-    Quotas only keep shards from starting. Without this, one endless or highly compressed file could fill the disk.
+    Otherwise quotas are checked only before a shard starts, so one endless or highly compressed file could fill the
+    disk.
     """
 
     _new_bytes = 0

@@ -1,4 +1,4 @@
-"""The stage that keeps the message of an API from replacing rows of another shape.
+"""The stage that keeps the message of an API from replacing rows that have other fields.
 
 `{"code": 1, "msg": "请求太快"}` may be an error, or the whole answer of a small API, and its words do not tell which.
 The earlier result does: a source that has always sent such a record has left rows with the same fields.
@@ -92,7 +92,7 @@ class LoneMessageStage(Stage):
         return fields.isdisjoint(stored)
 
     async def _read_stored_fields(self, index: int) -> set[str]:
-        """Return the fields of the first stored row. It is empty if there is none, or the sink cannot be read."""
+        """Return the case-folded fields of the sink's first row batch; empty if there is none or it cannot be read."""
         info = self.plugins.info
         table = info.spec.sink[index]
         if has_placeholder(table) or not info.get_sink_traits(index).has(Comparable):
@@ -128,7 +128,7 @@ def _is_named_message(record: Mapping[str, Any]) -> bool:
 
 
 def _has_form_of_message(record: Mapping[str, Any]) -> bool:
-    """Check for a few plain values, whatever their names are."""
+    """Check whether a record could be an API's message: it has only a few fields, and no nested values."""
     is_flat = not any(value and isinstance(value, list | dict) for value in record.values())
     return is_flat and 0 < len(record) <= MAX_MESSAGE_FIELDS
 

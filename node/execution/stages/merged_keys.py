@@ -9,7 +9,10 @@ from node.execution.pipeline.stage import Stage
 
 
 class MergedKeysStage(Stage):
-    """Compares the keys within a shard. It follows the transforms, because a key names the fields of the sink."""
+    """The stage that fails a shard if rows of two source tables have the same key in one sink table.
+
+    It follows the transforms, because a key names the fields of the sink.
+    """
 
     _owners: Sequence[KeyOwners] = ()
 

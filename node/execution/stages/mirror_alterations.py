@@ -1,4 +1,4 @@
-"""Passes the schema changes of a change stream to the sinks that can apply them without a load.
+"""Passes the schema changes of a change stream to the sinks that can apply them without copying the table again.
 
 An alteration speaks of the columns of the source. So it is only applied where these are the columns of the copy, and
 where the task names none of them. Any other table is loaded again. Its rows then pass the transforms, which bind their
@@ -19,7 +19,7 @@ from plugins.capabilities import AltersMirrors, require_capability
 
 
 class MirrorAlterations:
-    """Applies the schema changes of a source to the mirror's tables in place. It is an attempt's `MirrorEditor`."""
+    """The `MirrorEditor` of one attempt: it applies the source's schema changes to the sink tables in place."""
 
     def __init__(self, plugins: JobPlugins, sinks: ShardSinks, control: JobControl) -> None:
         self._plugins = plugins

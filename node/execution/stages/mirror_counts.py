@@ -31,7 +31,7 @@ from plugins.shared.network.endpoint_errors import blame_endpoint
 RECOUNT_SECONDS = 30.0
 """The time between two counts of a table that was stopped because of added rows."""
 SAMPLE_ROWS = 1000
-"""The rows that a check for an emptied copy counts in a table without new changes."""
+"""A check for an emptied copy may stop counting at this many rows, plus one for each change since the last count."""
 
 
 @contextlib.asynccontextmanager
@@ -89,7 +89,7 @@ async def _count_by_reading(sink: Comparable, copy: CopyContext) -> int:
 
 
 async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) -> dict[str, int]:
-    """Return the rows of each table's copy that has more than `expected`, and whose next load would delete them."""
+    """Map each table whose copy has more rows than `expected` to its row count, if a new load would delete them."""
     grown = {}
     if expected and _deletes_rows(plugins.info):
         async with _open_mirror(plugins) as sink:
@@ -136,7 +136,7 @@ class MirrorCounts:
             self._kinds.setdefault(batch.stream, Counter()).update(map(operator.itemgetter(CHANGE), batch.records))
 
     def record_flush(self) -> None:
-        """Note that the sink has an open transaction. In a database file, that may lock out readers."""
+        """Note that the sink has an open transaction. A database file may then be locked, so it is not counted."""
         self._is_locked = "path" in self._info.spec.sink[0]
 
     def update_counts(self, tables: Mapping[str, TableState]) -> None:
@@ -163,7 +163,10 @@ class MirrorCounts:
                 )
 
     async def count_new_copies(self, tables: Mapping[str, TableState], *, is_loaded: bool) -> None:
-        """Count the copies that follow the log (`live`) and have no count yet. `is_loaded`: they have all rows."""
+        """Count the sink's rows for each `live` table that has no count yet, and store the count in its `TableState`.
+
+        It does nothing unless `on_delete` is "delete". `is_loaded` says that the copies have all rows of the source.
+        """
         uncounted = [name for name, state in tables.items() if state.live and not state.count]
         new = [name for name in uncounted if name not in self._uncountable]
         if not (new and self.deletes_rows):
@@ -184,7 +187,10 @@ class MirrorCounts:
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
-        """Return those of the named tables whose copies somebody else has emptied or dropped."""
+        """Return those of the named tables whose copies somebody else has emptied or dropped.
+
+        For the other copies that it counts, it updates `min_rows` and `writes` in their `TableState`.
+        """
         names = [name for name in names if tables[name].min_rows or tables[name].writes]
         if self.accepts_gap:
             self.accepts_gap = False
@@ -214,7 +220,8 @@ class MirrorCounts:
     async def explain_added_rows(self, tables: Mapping[str, TableState], table: str, *, truncates: bool = False) -> str:
         """Say why the table must stop instead of deleting rows that others have added to its copy; "" if it need not.
 
-        `truncates`: the rows would be deleted by a TRUNCATE of the source, and not by a new load.
+        If the count is uncertain, or the rows come from a site, it only warns and returns "". `truncates` says that the
+        rows would be deleted by a TRUNCATE of the source, and not by a new load.
         """
         count = tables[table].count
         cause = "its TRUNCATE" if truncates else "its new load"

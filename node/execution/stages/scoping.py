@@ -11,7 +11,7 @@ from plugins.shared.tables.scopes import add_scope_to_key, get_scope_type, is_sc
 
 
 class ScopeStage(Stage):
-    """The stage that adds the column after the transforms. It never overwrites a field of the source."""
+    """The stage that adds the column `_target` after the transforms. Raises Permanent if the rows have that field."""
 
     def prepare_source(self, context: CollectContext) -> CollectContext:
         return replace(context, accepts_structs=False)
@@ -31,7 +31,10 @@ class ScopeStage(Stage):
 
 
 def add_scope(batch: Batch, scope: Scope) -> Batch:
-    """Return the row batch with the scope in its records, its schema and its key. Records are changed in place."""
+    """Return the row batch with the scope's column, `_target` or `_site`, in its records, its schema and its key.
+
+    Records that are dicts are changed in place.
+    """
     column = scope.column
     records = batch.records
     # The old key of an update needs the scope too. It is a nested object, so the records are changed as dicts.

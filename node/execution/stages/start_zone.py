@@ -1,4 +1,4 @@
-"""The stage that says where `incremental.start` lies for a server outside UTC."""
+"""The stage that tells the user the local time of `incremental.start` on a source server that is not in UTC."""
 
 import datetime as dt
 

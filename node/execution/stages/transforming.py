@@ -18,7 +18,8 @@ from node.execution.stages.scoping import add_scope
 class TransformStage(Stage):
     """The stage that applies the transforms, and the rules that need a row batch both before and after them.
 
-    These rules bind the names of fields, check the mask keys, and remove the rows that have left a filter.
+    These rules match the task's field names with the rows, check that the keys for masking have not changed, and remove
+    from the sinks the rows that a filter now drops.
     """
 
     @functools.cached_property

@@ -42,7 +42,7 @@ class CrashedTargets:
         self._by_task: dict[str, _Findings] = {}
 
     def add_hints(self, job: Job) -> Job:
-        """Return the job with the suspects and culprits of its run in its hints."""
+        """Return the job with hints that name the targets of its run that have crashed a worker, or may have."""
         findings = self._by_task.get(job.key.task)
         if findings is None or findings.run != job.key.run:
             return job
@@ -51,7 +51,10 @@ class CrashedTargets:
         )
 
     def record_crash(self, running: Iterable[tuple[JobKey, str]], reason: str, *, is_only_task: bool) -> bool:
-        """Record the crash of a worker with these targets. Returns whether one of them may explain it."""
+        """Record that a worker has crashed while these targets ran. Return True to blame a target, not the task.
+
+        It is False if the worker also served other tasks, or if the run has had too many crashes.
+        """
         crashed = list(running)
         for job, target in crashed:
             findings = self._ensure_findings(job)

@@ -3,7 +3,8 @@
 The caller limits how many jobs run at once. No plugin runs on the node's event loop, because nothing could interrupt it
 there.
 
-The jobs of a bundle are divided among the workers. A job that leaves its bundle is tracked on its own.
+The jobs of a bundle are divided among the workers. A job that reports anything but a plain success *leaves* its
+bundle, and is tracked on its own.
 """
 
 import asyncio
@@ -119,7 +120,7 @@ class Runner:
         self._log = log
         self._policy_of = policy_of
         self.complete_job: Callable[[Job], Job] | None = None
-        """If set, it is applied to a job before it starts. A private node adds the data of its command this way."""
+        """If set, it is applied to a job before it starts. The node inside a command adds its data this way."""
 
         self._counters = PluginCounters()
         self._entries: dict[JobKey, _JobEntry] = {}
@@ -173,7 +174,11 @@ class Runner:
             self._request_stop(entry, StopReason.DRAIN)
 
     def submit_jobs(self, jobs: Iterable[Job]) -> None:
-        """Start the jobs. A bundle also gets `BundleReport`s. None of its jobs may already be running here."""
+        """Start the jobs.
+
+        If they are a `JobBundle`, their successes are reported together in `BundleReport`s, and none of them may
+        already be running here.
+        """
         if isinstance(jobs, JobBundle) and not self._closed:
             self._submit_bundle(jobs)
             return
@@ -265,7 +270,7 @@ class Runner:
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
     def _find_job_entry(self, key: JobKey) -> _JobEntry | None:
-        """Return the job's entry. For a job of a bundle, create it now."""
+        """Return the entry of a job, or None if it is unknown. For a job in a bundle, it is created on first use."""
         for bundle_entry in self._bundles.values():
             if key in bundle_entry.jobs and key not in self._entries:
                 self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key), pooled=True)

@@ -32,7 +32,7 @@ UNRESPONSIVE_AFTER = 2.0
 """Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
 
 STRAIN_CPU = 1.0
-"""Seconds of computing without a pause after which a worker counts as strained."""
+"""Seconds of computing without a pause after which a worker is *strained*: remote sinks and deliveries avoid it."""
 STRAIN_SECONDS = 10.0
 """Seconds for which a worker still counts as strained after it has stopped computing."""
 
@@ -53,15 +53,15 @@ COMMIT_GRACE = 120.0
 
 Activity = Literal["running", "sleeping", "frozen"]
 INCIDENTS_TO_ISOLATE = 2
-"""Incidents after which a task runs alone. A single crash often has another cause, such as an operator's `kill`."""
+"""Deaths of its worker after which a task runs alone. A single one often has another cause, such as a `kill`."""
 
 FIRST_PROBATION = 5.0
-"""Seconds of the first probation. With a longer one, many long-running suspects wait longer for their turn."""
+"""Seconds for which a suspect first runs alone. A longer time would delay other suspects that need a worker."""
 
 INCIDENT_TTL = 3600.0
-"""Seconds after its last incident at which a task is forgotten."""
+"""Seconds after its worker last crashed, hung or ran out of memory at which a task is no longer a suspect."""
 BYTES_PER_WORKER = 512 << 20
-"""A limit allows one worker per this many bytes. With more workers, the interpreters alone would use it up."""
+"""A memory limit allows one worker per this many bytes. With more, the interpreters alone would use it up."""
 
 ScopeKind = Literal["node", "tenant", "task", "target"]
 
@@ -198,7 +198,10 @@ class _IncidentRecord:
 
 
 def get_task_id(key: JobKey) -> str:
-    """Return the task that a job belongs to. Each trial and each erasure counts as a task of its own."""
+    """Return the id under which a job is blamed for a crash: that of its task.
+
+    A job of the `UNLEASED_KINDS`, such as a preview or an erasure, counts as a task of its own, and gets `key.run`.
+    """
     return key.run if key.kind in UNLEASED_KINDS else key.task
 
 
@@ -214,7 +217,10 @@ class Suspects:
         self.records: dict[str, _IncidentRecord] = {}
 
     def record_incident(self, tasks: Iterable[str], now: float, *, isolate: bool) -> None:
-        """Record an incident. `isolate`: the tasks must run alone even if it is their first."""
+        """Record that the worker of these tasks has crashed, hung or run out of memory.
+
+        With `isolate`, the tasks must run alone even if it is the first time.
+        """
         for task in tasks:
             previous = self.records.pop(task, None)
             incidents = 1 + (previous.incidents if previous else 0)
@@ -273,7 +279,7 @@ class MemoryLimits:
         self.total = 0
 
     def find_scopes(self, job: Job, spec: TaskSpec) -> Scopes:
-        """Return those scopes of the job that have a memory limit."""
+        """Return the memory limits that apply to the job through its task, its rate key or its tenant."""
         candidates = (
             MemoryScope("task", qualify_rate_key(job.tenant, spec.name or "")),
             MemoryScope("target", qualify_rate_key(job.tenant, spec.limits.rate_key or "")),
@@ -288,7 +294,10 @@ class MemoryLimits:
         return max(1, min([maximum, *shares]))
 
     def find_workers_over_limit(self, workers: Sequence[tuple[Scopes, int]]) -> Iterator[tuple[int, KillReason]]:
-        """Yield the index of each worker to kill, and the reason. `workers`: the scopes and memory use of each."""
+        """Yield the index of each worker to kill, and the reason. It also updates `used`, `largest` and `total`.
+
+        `workers` has the memory scopes of each worker, and its memory in bytes.
+        """
         sizes = {index: size for index, (_, size) in enumerate(workers)}
         self.largest = max(sizes.values(), default=0)
         self.total = sum(sizes.values())

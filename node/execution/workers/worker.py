@@ -1,7 +1,7 @@
 """The main program of a worker process: `python -m collect_node.launcher node.execution.workers.worker FD PARENT`.
 
-A worker runs jobs until its socket closes or its node dies. It has the node's plugins and folders, but no
-keys, no ledger and no HTTP API.
+A worker runs jobs until its socket closes or its node dies. It has the node's plugins, folders and secrets, but
+is not sent the key of the mesh, and has no ledger and no HTTP API.
 """
 
 import asyncio

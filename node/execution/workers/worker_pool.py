@@ -61,8 +61,8 @@ IDLE_TIMEOUT = 60.0
 """Seconds without a job until a worker exits. Longer ties up memory; shorter means more starts (0.3 s each)."""
 
 KEEP_WARM_SECONDS = 3900.0
-"""Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
-run then finds its plugins loaded.
+"""Seconds for which one worker of a tenant stays after a job of a scheduled task, unless another tenant needs the room.
+An hourly run then finds its plugins loaded.
 """
 
 LINGER = 0.2
@@ -83,10 +83,11 @@ MAX_IDLE_CPU = 1.0
 """Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
 
 EXTRA_SERVING_WORKERS = 2
-"""The number of extra workers that may start for remote sinks and deliveries while the others are strained."""
+"""The number of extra workers that may start for remote sinks and deliveries while the others compute without pause."""
 
 MAX_PARKED_WORKERS = 2
-"""The number of idle workers per group that may stay without a place until `IDLE_TIMEOUT`. Each holds 40 to 100 MB."""
+"""The number of idle workers per group that may stay beyond the pool's size until `IDLE_TIMEOUT`, at 40 to 100 MB each.
+"""
 
 _SERVING = MemoryScope("task", "(serving)")
 """Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
@@ -97,8 +98,8 @@ class _QueueKey(NamedTuple):
 
     Attributes:
         scopes: The memory limits that apply to the jobs.
-        alone: Whether their tasks are suspects. Such jobs need an empty worker, and must not hold up the tenant's other
-            jobs.
+        alone: Whether their tasks are suspected of hanging or crashing a worker. Such jobs need an empty worker, and
+            must not hold up the tenant's other jobs.
 
     """
 
@@ -116,7 +117,11 @@ class _Queue:
 
 
 class WorkerPool:
-    """Assigns the jobs of one node to its workers. At most `size` workers of each group run jobs at a time."""
+    """Assigns the jobs of one node to its workers.
+
+    Workers under the same memory limits form a *group*, which has at most `size` *places*. A worker needs a place to
+    run jobs. Only the group for remote sinks and deliveries may have more, because its jobs must never wait.
+    """
 
     def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
         self._owner = owner
@@ -211,14 +216,14 @@ class WorkerPool:
         return [worker for worker in self.list_live_workers() if _can_take_job(worker, tenant, scopes, suspect)]
 
     def _list_group(self, scopes: Scopes) -> list[Worker]:
-        """Return the workers that take up the places of this group."""
+        """Return the workers with these memory scopes that count against the pool's size: all that are not `parked`."""
         return [worker for worker in self._workers if worker.scopes == scopes and not worker.parked]
 
     def _list_parked_workers(self, scopes: Scopes) -> list[Worker]:
         return [worker for worker in self.list_live_workers() if worker.scopes == scopes and worker.parked]
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
-        """Count the busy workers of each tenant in this group."""
+        """Count the busy workers of each tenant, among those with these memory scopes."""
         return Counter(worker.tenant for worker in self.list_live_workers() if worker.scopes == scopes and worker.load)
 
     def _sort_queues(self) -> list[tuple[_QueueKey, _Queue]]:
@@ -258,7 +263,7 @@ class WorkerPool:
         return True
 
     def _find_planner(self, job: Job) -> Worker | None:
-        """Return the worker that holds the snapshot of a pinned shard."""
+        """Return the worker that has planned the job's run and holds its database snapshot, if it can take jobs."""
         run = job.key.task, job.key.run
         usable = (worker for worker in self.list_live_workers() if worker.tenant == job.tenant and not worker.draining)
         usable = (worker for worker in usable if not (worker.reserved_for or worker.parked))
@@ -275,7 +280,11 @@ class WorkerPool:
         return None
 
     def _find_worker(self, tenant: str, scopes: Scopes, suspect: str = "") -> Worker | None:
-        """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started."""
+        """Return the worker for a job, or None if the job has to wait. Raises OSError if a worker cannot be started.
+
+        It may start a worker, and park or stop an idle one to make room. `suspect` is the job's task, if it must run
+        alone.
+        """
         available = self._list_available_workers(tenant, scopes, suspect)
         group = self._list_group(scopes)
         if _SERVING in scopes:
@@ -298,7 +307,7 @@ class WorkerPool:
         return self._replace_idle_worker(tenant, scopes, group, best)
 
     def _avoid_strained_workers(self, available: list[Worker], group: list[Worker], scopes: Scopes) -> list[Worker]:
-        """Leave out the busy workers that are strained, unless none would be left and no other may start."""
+        """Leave out busy workers that have been computing without pause, unless none is left and no other may start."""
         calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
         has_room = len(group) < self._memory.count_allowed_workers(scopes, self.size + EXTRA_SERVING_WORKERS)
         return calm if calm or has_room else available
@@ -306,9 +315,10 @@ class WorkerPool:
     def _replace_idle_worker(
         self, tenant: str, scopes: Scopes, group: list[Worker], best: Worker | None
     ) -> Worker | None:
-        """Give the tenant the place of an idle worker in a full group. Returns None if that has to exit first.
+        """Replace an idle worker of a full group by one for this tenant, and return the new one.
 
-        `best`: the tenant's least busy worker, which is returned if no worker can be replaced.
+        It returns None if the old one has to exit first. If no worker can be replaced, it returns `best`, which is the
+        tenant's least busy worker or None.
         """
         parked = self._list_parked_workers(scopes)
         is_brief = any(worker.tenant == tenant and not worker.was_drained for worker in parked)
@@ -320,7 +330,7 @@ class WorkerPool:
         return self._add_worker(tenant, scopes) if self._park_worker(replaced, tenant) else None
 
     def _add_worker(self, tenant: str, scopes: Scopes) -> Worker:
-        """Give a free place to a parked worker of the tenant, or else to a new one. Raises OSError."""
+        """Reactivate a parked (idle, set aside) worker of the tenant, or else start a new one. Raises OSError."""
         for worker in self._list_parked_workers(scopes):
             if worker.tenant == tenant:
                 worker.parked = False
@@ -332,9 +342,11 @@ class WorkerPool:
     # ---- making room
 
     def _park_worker(self, worker: Worker, successor: str | None) -> bool:
-        """Take the place from an idle worker. Returns False if it exits instead, and holds its place until then.
+        """Set an idle worker aside, so that it no longer counts against the pool's size, and return True.
 
-        `successor`: the tenant that gets the place. If it has a parked worker, the two only change places.
+        If it does not respond, or no more workers may be parked, it is told to exit and the result is False. It then
+        counts until it has exited. `successor` is the tenant that gets the room; if that has a parked worker, the two
+        only swap.
         """
         parked = self._list_parked_workers(worker.scopes)
         staying = len(parked) - any(other.tenant == successor for other in parked)
@@ -390,10 +402,14 @@ class WorkerPool:
             worker.stop_job(key, drain=True)
 
     def _must_yield_worker(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
-        """Decide whether the worker must make room for this tenant's job. `counts`: the busy workers of each tenant.
+        """Decide whether a busy worker must be drained for a waiting job of `tenant`.
 
-        A turn does not end while the worker starts or does not respond. It could only be killed then, and a task that
-        hangs would be started again for ever instead of being blamed. The watchdog limits how long that takes.
+        It must if its tenant has at least two busy workers more, according to `counts`. If it is its tenant's only one
+        and `tenant` has none, or if it belongs to `tenant`, it must once its time slice has ended.
+
+        A time slice does not end while the worker starts or does not respond. Such a worker cannot drain and would be
+        killed, so a task that hangs would be restarted for ever instead of being blamed. The watchdog limits that
+        delay.
         """
         surplus = counts[worker.tenant] - counts[tenant]
         if worker.tenant == tenant:
@@ -494,10 +510,10 @@ def _is_worker_replaceable(worker: Worker, *, urgent: bool, is_brief: bool) -> b
     """Check whether a worker is idle and may make room for another tenant.
 
     Args:
-        worker: The worker that would give up its place.
+        worker: The worker that would be parked or stopped.
         urgent: Whether the waiting tenant has no worker that can take its job.
-        is_brief: Whether the waiting tenant has a parked worker whose last turn ended without a drain. The place is
-            then likely to come back soon, so lingering would only leave it unused.
+        is_brief: Whether the waiting tenant has a parked worker whose jobs last ended without a drain. That tenant
+            will probably be done soon, so `worker` is replaced without waiting for `LINGER`.
 
     """
     if worker.load:

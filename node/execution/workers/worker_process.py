@@ -134,11 +134,11 @@ class Worker(asyncio.Protocol):
         self.draining = False
         """Whether the worker's jobs were told to stop, to make room for others."""
         self.parked = False
-        """Whether the worker is idle and has given up its place in the pool."""
+        """Whether the worker is idle and set aside, so that it does not count against the size of the pool."""
         self.was_drained = False
         """Whether the worker's jobs had to be stopped when it was last parked."""
         self.reserved_for = ""
-        """The suspect that has this worker to itself, for another `probation` seconds."""
+        """The task that has this worker to itself for another `probation` seconds, because it is a suspect; or ""."""
         self.probation = 0.0
 
         self.memory = 0

@@ -1,7 +1,8 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
     node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, SetWorkerRate, WorkerReply
-    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, WorkerCall
+    worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, TargetCounted,
+                      WorkerCall
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.

@@ -1,7 +1,7 @@
-"""Checks a full command with `on_delete` (the *weekly* one) against its twin with a cursor (the *nightly* one).
+"""Checks a *full sweep*, a command with `on_delete` that reads all rows, against its incremental twin.
 
-See `node.copy.twins` for how the two become one writer, and `provenance` for what keeps them from deleting.
-A target has no twin; see `node.targets.starts.refuse_weekly_run`.
+The twin upserts the same rows with a cursor. See `node.copy.twins` for how the two become one writer, and `provenance`
+for what keeps them from deleting. A target has no twin; see `node.targets.starts.refuse_full_sweep`.
 """
 
 import contextlib
@@ -27,37 +27,41 @@ from node.spec.streams import trace_key_field
 from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
 
 
-def _may_be_weekly(info: JobInfo, index: int) -> bool:
+def _may_have_incremental_twin(info: JobInfo, index: int) -> bool:
     # Runs with and without a cursor can alternate only if no edit lies between them.
     may_alternate = not (info.job.run_policy.tracks_edits or info.job.target)
     return may_alternate and info.sweeps_absent_rows(index) and can_read_copy(info, index)
 
 
-async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
-    """Note in `SourceFindings` if the source is behind the nightly cursor. Call it before `verify_sink` stores that."""
+async def compare_with_twin_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
+    """In a full run with `on_delete`, note in `SourceFindings` if the source is behind its incremental twin's cursor.
+
+    It also notes if that cursor is lost and cannot be compared. Call this before `verify_sink`, which stores the
+    finding in the sink.
+    """
     info = plugins.info
-    if not (_may_be_weekly(info, index) and isinstance(source, ListsKeys)):
+    if not (_may_have_incremental_twin(info, index) and isinstance(source, ListsKeys)):
         return
     history = await require_capability(sink, Verifiable).read_history(info.job.key.task)
-    nightly = read_incremental_state(plugins, history)
-    if nightly is None or (nightly.cursor is None and not nightly.is_lost):
+    twin = read_incremental_state(plugins, history)
+    if twin is None or (twin.cursor is None and not twin.is_lost):
         return
-    if nightly.settings is None:  # the bookmark is damaged
+    if twin.settings is None:  # the bookmark is damaged
         plugins.source_findings.lacks_cursor = True
         return
 
-    field = nightly.settings.cursor_field
+    field = twin.settings.cursor_field
     highest = await source.find_highest_cursor(info.stream_name, field)
     if highest is None:  # an empty source is left to `delete_holds`
         return
 
     column = trace_key_field(info.stream, field, types.INT64, info.bind_transforms())  # a cast keeps the order
-    if nightly.is_lost and not column:
+    if twin.is_lost and not column:
         plugins.source_findings.lacks_cursor = True
         return
 
-    rewind = name_rewind(nightly, highest, info.stream_name)
-    if nightly.is_lost:  # only the copy's rows can tell
+    rewind = name_rewind(twin, highest, info.stream_name)
+    if twin.is_lost:  # only the copy's rows can tell
         rewind = build_dismissal_id([info.stream_name, highest])
     # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
     if rewind and await _may_have_rows_above(plugins, index, sink, (field, column), highest):
@@ -65,7 +69,7 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
 
 
 async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair: tuple[str, str], value: Any) -> bool:
-    """Check whether the copy may have a higher cursor value.
+    """Check whether the copy has a cursor value above `value`. True also if that cannot be ruled out.
 
     `pair` has the cursor field in the source and its column in the copy. The column is "" if a transform hides or
     changes the field.
@@ -90,12 +94,12 @@ async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair
 
 
 async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
-    """After a publication, warn of rows that stay because the sink knows the nightly command as another writer.
+    """After a full run with `on_delete`, warn of rows that stay because its incremental twin counts as another writer.
 
-    That is so if both had run before identities had a `provenance`. It may shut the sink down.
+    That is so if both commands had run before identities had a `provenance`. This may shut the sink down.
     """
     info = plugins.info
-    has_swept = _may_be_weekly(info, index) and run.replaces and run.complete
+    has_swept = _may_have_incremental_twin(info, index) and run.replaces and run.complete
     if not (has_swept and isinstance(sink, TracksNewestRows)):  # other sinks warn of any other writer themselves
         return
 
