@@ -663,7 +663,10 @@ class Ledger:
         return [self.get_spec(submission, index) for index in indices]
 
     def get_part_specs(self, submission: str, start: int) -> list[bytes]:
-        """Return the specs in the `SubmitPart` whose first task has the index `start`. The last result is cached."""
+        """Return the encoded specs in one `SubmitPart`, a fact that holds some consecutive tasks of a submission.
+
+        `start` is the index of the part's first task within the submission. The last result is cached.
+        """
         _, _, key, segment = self.submissions[submission].parts[start]
         if (specs := self._spec_cache.get(key)) is None:
             stored_segment = self._segments.get(segment)

@@ -799,7 +799,7 @@ class TaskReader:
         return shards
 
     def _map_copied_streams(self, run: str) -> dict[str, str]:
-        """Map the small streams that the planning job has copied itself to its node. Their shards had no lease."""
+        """Map the name of each stream that was copied during planning to the node that ran the planning job."""
         plan = merge.pick_plan(self.facts.runs.get(run, NO_RUN))
         return {stream.name: plan.node for stream in plan.streams if stream.copied is not None} if plan else {}
 

@@ -100,7 +100,10 @@ def list_defining_options(spec: TaskSpec, name: str) -> list[PluginTable]:
 
 
 def fill_endpoint_name(source: PluginTable, name: str) -> PluginTable:
-    """Replace `{stream}` in `url`, `params` and `records`. A body has braces of its own, as in GraphQL."""
+    """Return the options of the source with `name` in place of `{stream}` in `url`, `params` and `records`.
+
+    The body is left unchanged, because it may have braces of its own, as in GraphQL.
+    """
 
     def fill(value: Any, text: str) -> Any:
         if isinstance(value, dict):

@@ -230,7 +230,8 @@ class Electorates:
     def hash_own_statuses(self) -> bytes:
         """Return the hash that stands for this node's lists of forgotten and resigning nodes in a message.
 
-        The hash is also remembered, so that it is still recognised after the lists have changed.
+        A forgotten node was removed from the mesh, and a resigning one gives up its vote because it stops. This node
+        remembers the hash, so that it still recognises it in a peer's message after its own lists have changed.
         """
         forgotten, statuses, status_hash = self._last_hashed
         if forgotten != self.forgotten or statuses is not self.resignations.statuses:

@@ -35,9 +35,12 @@ class _SlotLeaseState:
 
 
 class SlotLeases:
-    """Takes and renews the majority leases of the slots in `wanted`, and grants executors time to run their jobs.
+    """Takes and renews the leases on slots that a majority of voters grants to this steward.
 
-    `propose(kind, slot, token, done)` sends one request to the voters.
+    The steward sets `wanted` to the slots for which it needs a lease. While it holds one, this class grants executors
+    time to run the jobs of that slot.
+
+    `propose(kind, slot, token, done)` sends one request to the voters, and calls `done` with the `LeaseResult`.
     """
 
     def __init__(self, me: NodeId, boot: Boot, ttl: float, rng: random.Random, propose: Propose) -> None:

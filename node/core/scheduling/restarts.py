@@ -42,7 +42,8 @@ def count_restarts(run: str) -> int:
 def collect_fingerprints(run: RunFacts) -> set[str]:
     """Return the hashes of the task definitions (spec and generation) with which stewards have worked on a run.
 
-    Only a network partition leads to several.
+    A steward's hash is left out if it restarted the run without having written a record. Only a network partition leads
+    to several hashes.
     """
     return {fact.fingerprint for fact in run.facts.values() if fact.error_code != RESTARTED or fact.totals.written}
 

@@ -91,8 +91,10 @@ def choose_folder(
 ) -> str:
     """Return the fingerprint of the folder that a root means for a source or a sink, so that all jobs use the same one.
 
-    That is normally the folder of the task's `Home`. A source or sink that is placed on other nodes gets their folder
-    if they all have the same, and otherwise `NO_FOLDER`.
+    A root is a name that each node maps to a folder, below which tasks may use files. The folder that the task's `Home`
+    records wins, unless the source or sink is placed only on nodes that lack it. Next comes the folder of the home
+    node, if the placement allows that node. Both win even if the nodes have different folders. Otherwise, the result is
+    the folder that all allowed nodes with this root have, or `NO_FOLDER` if there is no such folder.
     """
     submitted = needs.roots.get(root)
     if submitted and not (needs.has_placed_sides and placement != PlacementSpec()):

@@ -282,7 +282,11 @@ class SchedulerState:
             heapq.heappush(self._timers, (wake_at, self.next_serial(), task.id))
 
     def wake_due_tasks(self) -> None:
-        """Add the tasks whose wakeup time has come to `woken`: by priority, and those with a deadline first."""
+        """Add the tasks whose wakeup time has come to `woken`, the queue of tasks that the steward has to look at.
+
+        Tasks with a higher priority are added first. Among those with the same priority, tasks with a deadline come
+        first.
+        """
         due_tasks = []
         while self._timers and self._timers[0][0] <= self.now:
             due_at, _, key = heapq.heappop(self._timers)

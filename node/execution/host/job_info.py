@@ -168,7 +168,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def needs_rate_limit(self) -> bool:
-        """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
+        """Whether the pipeline must apply the job's rate limit to each record.
+
+        It need not if the job has no rate, if the job is a replay, or if the source applies the limit itself.
+        """
         if not self.job.rate or self.job.replay:
             return False
         return not self.counts_requests

@@ -130,7 +130,7 @@ async def _read_definitions(plugin: ReadsDefinitions | None) -> Definitions:
 def _locate_copies(plugins: JobPlugins, call: OmissionsJob, index: int) -> dict[str, CopiedPlace]:
     """Map each table of the source to its copy in one sink.
 
-    A task with a single stream has the table that its source names, or "" for a query.
+    For a task with a single stream, the key in the result is the table that its source names, or "" for a query.
     """
     sink, options = plugins.read_sink_options(index)
     source = plugins.info.spec.source

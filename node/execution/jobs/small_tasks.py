@@ -235,7 +235,7 @@ class SmallTask:
         return build_run_commit(plugins, batches, end, sink=sink, check=self._setup.history_check)
 
     async def _transform_batch(self, batch: Batch) -> Batch | None:
-        """Count and transform a row batch. Returns None if any of its records is rejected."""
+        """Count and transform a row batch. Returns None if it is an error document, or if any record is rejected."""
         progress = self.progress
         if batch.rejected or self._is_error_document(batch):
             return None
