@@ -40,6 +40,7 @@ def copy(
     *,
     table: str | Iterable[str] = (),
     header: str | Iterable[str] = (),
+    proxy: str | None = None,
     schema: str | None = None,
     query: str | None = None,
     where: str | Iterable[str] = (),
@@ -87,6 +88,7 @@ def copy(
         sink: A file, a folder, a URL or the name of a connection.
         table: The tables to copy, with wildcards. By default all.
         header: HTTP headers, each as "Name: value". Their values are kept secret.
+        proxy: The URL or the name of a proxy for the source.
         schema: The schema of the source's tables.
         query: Copy the result of this SELECT.
         where: Copy only the rows that meet this SQL condition, or all of these.
@@ -132,7 +134,7 @@ def copy(
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
         "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by, "target": target,
-        "header": header,
+        "header": header, "proxy": proxy,
     }  # fmt: skip
     if isinstance(targets, str | os.PathLike):
         options["targets"] = _format_address(targets)

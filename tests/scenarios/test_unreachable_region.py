@@ -176,7 +176,8 @@ async def append_row(node: Node, root: Path) -> None:
 async def wait_for_rows(node: Node, root: Path, count: int) -> None:
     async def has_rows() -> bool:
         task = await fetch_task(node, "events")
-        return task.state == "succeeded" and len(run_sql(root / "copy.db", "SELECT id FROM copy")) >= count
+        has_ended = task.state in ("succeeded", "scheduled") and task.last_run == "succeeded"
+        return has_ended and len(run_sql(root / "copy.db", "SELECT id FROM copy")) >= count
 
     await wait_until(has_rows, f"{count} rows")
     assert run_sql(root / "copy.db", "SELECT id FROM copy ORDER BY id") == [(n,) for n in range(1, count + 1)]
@@ -185,7 +186,7 @@ async def wait_for_rows(node: Node, root: Path, count: int) -> None:
 async def wait_for_failure(node: Node) -> str:
     async def fetch_error() -> str | None:
         task = await fetch_task(node, "events")
-        return task.reason if task.state == "failed" else None
+        return task.last_error if task.last_run == "failed" else None
 
     return await wait_until(fetch_error, "the run stops")
 
@@ -251,14 +252,17 @@ async def test_a_task_does_not_offer_to_replace_the_rows_of_its_namesake_in_anot
 
         await us.kill()
         await mesh.wait_until_ready([eu])
-        spec = {key: APPENDING_TASK[key] for key in ("name", "source")}
-        spec["sink"] = {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy"}
+        # A task that has ended for good is archived, and then no longer claims its name.
+        sink = {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy"}
+        spec = make_nightly_spec("events", source=APPENDING_TASK["source"], sink=sink)
         await submit_task(eu, spec)
-        await wait_for_rows(eu, mesh.root, 1)
+        await append_row(eu, mesh.root)
+        await wait_for_rows(eu, mesh.root, 2)
         await eu.kill()
         await us.start()
         await mesh.wait_until_ready([us])
         await submit_task(us, spec)
+        await append_row(us, mesh.root)
 
         error = await wait_for_failure(us)
         assert "same name, probably in region eu" in error
@@ -273,7 +277,7 @@ async def test_a_task_does_not_offer_to_replace_the_rows_of_its_namesake_in_anot
 
         await wait_until(is_namesake_paused, "the task in us has lost its name", every=0.3)
         await append_row(eu, mesh.root)
-        await wait_for_rows(eu, mesh.root, 2)
+        await wait_for_rows(eu, mesh.root, 4)
 
 
 @pytest.mark.core

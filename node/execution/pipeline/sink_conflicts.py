@@ -91,8 +91,8 @@ def _explain_unheard_namesake(info: JobInfo, findings: SinkFindings, refusal: Ta
         return None
     return (
         f"it was written by another task with the same name, probably in region {' or '.join(regions)}, which could "
-        "not be reached; this run has stopped and the rows stay. When the regions meet again, one of the two tasks "
-        "keeps the name and the other is paused"
+        "not be reached; this run has stopped and the rows stay. When the regions have met again, delete the task "
+        "that you do not want"
     )
 
 
