@@ -8,7 +8,7 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from time import monotonic
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 from urllib.parse import quote
 
 import msgspec
@@ -42,10 +42,13 @@ from collect_node.schema.cluster import (
     Conflict,
     Diagnosis,
     Health,
+    History,
     Lock,
     MatchCount,
+    MeshOverview,
     Node,
     NodeDependents,
+    NodePlacement,
     ResourceUse,
     SettingList,
     SettingRevision,
@@ -470,6 +473,7 @@ class AsyncClient(Connection):
         name: str | None = None,
         last_run: str | None = None,
         batch: str | None = None,
+        batched: bool | None = None,
         error: str | None = None,
         sort: str | None = None,
         limit: int | None = None,
@@ -483,6 +487,7 @@ class AsyncClient(Connection):
             name: Only tasks with this name. Wildcards are allowed: `shop-*`.
             last_run: Only tasks whose last run ended in this state.
             batch: Only tasks of this batch.
+            batched: If false, only tasks that are in no batch. If true, only those that are in one.
             error: Only tasks whose last run ended with this error: a cause of failures, or any part of the text.
             sort: The sort key, such as "name". A leading minus reverses the order: "-records".
             limit: The size of the page, at most 1000.
@@ -491,6 +496,8 @@ class AsyncClient(Connection):
         """
         filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
         filters = {**filters, "batch": batch, "error": error}
+        if batched is not None:
+            filters = {**filters, "batched": "true" if batched else "false"}
         return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)
 
     async def iter_tasks(
@@ -992,6 +999,25 @@ class AsyncClient(Connection):
         cluster = await self._get(Cluster, "cluster")
         self._add_nodes(cluster.nodes)
         return cluster
+
+    async def get_overview(self, *, timeout: float | None = None) -> MeshOverview:
+        """Return the same as `get_cluster`, and also the recent throughput and the problems of tasks.
+
+        Args:
+            timeout: Seconds to wait for one node before the next is asked. By default, the timeout of the client.
+
+        """
+        overview = await self.request("GET", "/v1/overview", MeshOverview, timeout=timeout or self._timeout)
+        self._add_nodes(overview.nodes)
+        return overview
+
+    async def get_history(self, span: Literal["hour", "day", "month"] = "hour", *, by_node: bool = False) -> History:
+        """Return the rows, bytes and runs per second of each region. With `by_node`, also the rows of each node."""
+        return await self._get(History, "history", span=span, by_node=by_node)
+
+    async def list_placements(self) -> list[NodePlacement]:
+        """List the work of each live node, where it would move if the node died, and what came from dead nodes."""
+        return await self._get(list[NodePlacement], "placement")
 
     async def get_node_health(self) -> Health:
         """Return the health of the node that answers."""

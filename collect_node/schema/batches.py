@@ -82,6 +82,8 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     - `records`: the rows that its ended tasks have written.
     - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
       There is no `eta_s` during an outage.
+    - `records_per_s`: the rows that those tasks have written per second.
+    - `hosts`: the names of the nodes that run its tasks now.
     - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
     - `outages`, `failures`, `rejections`, `warnings`: the most common causes first.
     """
@@ -102,6 +104,8 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     failures: list[BatchFailure] = []
     rejections: list[BatchRejection] = []
     warnings: list[BatchWarning] = []
+    records_per_s: float | None = None
+    hosts: list[str] = []
 
 
 class BatchList(msgspec.Struct, kw_only=True):

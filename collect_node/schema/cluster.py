@@ -7,6 +7,8 @@ import msgspec
 from collect_node.schema.alerts import AlertGroup
 
 NODE_ROLES = ("api", "collect", "store")
+NODE_COLOURS = 6
+"""The number of colours that tell nodes apart. `Node.colour` is below it."""
 
 
 class Lock(msgspec.Struct, kw_only=True):
@@ -73,10 +75,13 @@ class Node(msgspec.Struct, kw_only=True):
       tasks that it manages), `written_per_s` (rows that it copies itself), `refused` (rejected connections and
       messages) and `replica_lag_p99` (seconds until another node has a write on disk). `cpu` and `rss` include its
       workers. `disk_free` and `disk_total` are bytes on the disk of its data directory. `failed_jobs` counts the
-      attempts that have failed on it in the last hour, since its start.
+      attempts that have failed on it in the last hour, since its start. `failed_per_s` is the part of `tasks_per_s`
+      that has failed. The load is empty if the node has not answered.
     - `slots`, `weight`: how many partitions of the tasks it manages now, and its share relative to other nodes.
     - `reason`: why it is not ready.
     - `draining`, `drain`: whether it is being emptied, and its progress if the node answered.
+    - `since`: when it got its `state`, or null if that was before the answering node knew it.
+    - `colour`: the number of its colour on the web page and in `collect top`. It stays the same when others join.
     """
 
     id: str
@@ -97,6 +102,8 @@ class Node(msgspec.Struct, kw_only=True):
     draining: bool = False
     drain: DrainProgress | None = None
     roles: list[str] = []
+    since: str | None = None
+    colour: int | None = None
 
 
 class Region(msgspec.Struct, kw_only=True):
@@ -304,6 +311,21 @@ class MeshOverview(Cluster, kw_only=True):
     role: str | None = None
     problems: list[AlertGroup] = []
     scanned: bool = False
+
+
+class History(msgspec.Struct, kw_only=True):
+    """Rates per second, one for every `step` seconds from `start` on.
+
+    - `regions`: region -> series -> values. The series are records, bytes, dead_letters, runs and failed_runs.
+    - `nodes`: node id -> the rows that this node has written itself. It is filled only on request.
+    - `missing`: names of the nodes that did not answer.
+    """
+
+    start: str
+    step: int
+    regions: dict[str, dict[str, list[float]]]
+    missing: list[str]
+    nodes: dict[str, list[float]] = {}
 
 
 MAX_TASK_EXAMPLES = 8

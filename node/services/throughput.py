@@ -12,6 +12,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from collect_node.schema.cluster import History
 from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, handles
@@ -51,19 +52,6 @@ class ReadRing(Call[list[tuple[int, list[int]]]], name="history-ring"):
     """Any node -> all nodes: list each step of one ring with its sums."""
 
     span: str
-
-
-class History(msgspec.Struct, kw_only=True):
-    """Rates per second, one for every `step` seconds from `start` on.
-
-    `regions`: region -> series -> values. The series are records, bytes, dead_letters, runs and failed_runs.
-    `missing`: names of the nodes that did not answer.
-    """
-
-    start: str
-    step: int
-    regions: dict[str, dict[str, list[float]]]
-    missing: list[str]
 
 
 class ThroughputService(Service):
