@@ -1,90 +1,102 @@
-"""The loop of `collect top`: fetch, draw, read the keyboard."""
+"""The loop of `collect top`: start the watchers, draw, and read the keyboard."""
 
 import asyncio
+import locale
 import os
-import re
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from operator import attrgetter
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from time import monotonic
-from typing import Any
+from typing import Any, Literal
 
 from msgspec.structs import replace
-from rich.console import Console, RenderableType
+from rich.console import Console
 from rich.live import Live
 
-from collect_node.platform.terminal import read_single_keys
-from tui.frame import render_frame
+from collect_node import ProblemError, Unreachable
+from tui.actions import send_command
+from tui.draw.frame import Frame, draw_frame
+from tui.draw.header import MeshTab
+from tui.draw.scene import Scene
+from tui.draw.theme import Background, Terminal
+from tui.keyboard import ASK_FOR_BACKGROUND, open_keyboard
 from tui.keys import Quit, handle_key
-from tui.view import Command, ControlCommand, TaskBatchCommand, UiState, build_tab
-from tui.watcher import Mesh, MeshWatcher, open_watchers
+from tui.ui import Command, UiState
+from tui.watcher import SCROLL_ROWS, Mesh, MeshWatcher, open_watchers
 
-REDRAW_INTERVAL = 0.5
-"""Seconds between redraws when no key is pressed."""
-MIN_FETCH_PAUSE = 1.0
-MAX_FETCH_PAUSE = 5.0
-FETCH_PAUSE_FACTOR = 15
-"""The pause after a fetch, as a multiple of the time that it has taken."""
-SCROLL_ROWS = 8
-"""Moving the cursor down by this many rows fetches at once."""
-SUMMARY_INTERVAL = 2.0
-"""Seconds between fetches for the meshes that are not on the screen."""
-KEY_NAMES = {
-    "\x1b[A": "up",
-    "\x1bOA": "up",
-    "\x1b[B": "down",
-    "\x1bOB": "down",
-    "\x1b[5~": "pageup",
-    "\x1b[6~": "pagedown",
-    "\x1b[H": "home",
-    "\x1bOH": "home",
-    "\x1b[1~": "home",
-    "\x1b[F": "end",
-    "\x1bOF": "end",
-    "\x1b[4~": "end",
-    "\r": "enter",
-    "\n": "enter",
-    "\t": "tab",
-    "\x1b": "esc",
-    "\x7f": "backspace",
-    "\b": "backspace",
-}
-_get_query_state = attrgetter("mesh", "screen", "ref", "filter", "sort", "tenant", "page", "task_scope")
-"""Returns the parts of a `UiState` that decide what is fetched."""
-_KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
+MIN_REDRAW_PAUSE = 0.5
+"""Seconds between two frames that show new data. A key is answered at once."""
+MAX_REDRAW_PAUSE = 1.0
+"""Seconds after which a frame is drawn anyway, because ages and countdowns go on."""
+MIN_SINGLE_FRAME_HEIGHT = 24
+
+
+def describe_terminal(console: Console) -> Terminal:
+    """Find out what the terminal can show, as far as its environment tells."""
+    colours: Literal[0, 16, 256] = 256 if console.color_system in ("256", "truecolor") else 16
+    if console.no_color or console.color_system is None:
+        colours = 0
+
+    # In the locale C, Python writes UTF-8 anyway, which such a terminal may not understand.
+    encoding = console.encoding
+    if sys.flags.utf8_mode and console.is_terminal and os.name == "posix" and "PYTHONUTF8" not in os.environ:
+        encoding = locale.getencoding()
+
+    # Some terminals state the numbers of their colours, as in "15;0".
+    background: Background = "unknown"
+    if (number := os.environ.get("COLORFGBG", "").rpartition(";")[2]).isdecimal():
+        background = "light" if int(number) in (7, 15) else "dark"
+    return Terminal(colours, background, encoding)
 
 
 async def print_single_frame(meshes: Sequence[Mesh], console: Console) -> int:
     """Print one frame of each mesh. Returns 4 if a mesh does not answer."""
-    async with open_watchers(meshes) as mesh_watchers:
-        ui = UiState(meshes=len(mesh_watchers))
-        for watcher in mesh_watchers:
-            await watcher.refresh_snapshot(ui, rows=100)
-        for index, watcher in enumerate(mesh_watchers):
-            if watcher.snapshot.fetched is None:
+    height = max(MIN_SINGLE_FRAME_HEIGHT, console.height - 1)
+    async with open_watchers(meshes) as watchers:
+        ui = UiState(meshes=len(watchers))
+        for watcher in watchers:
+            await watcher.refresh_snapshot(ui, rows=height)
+            with suppress(ProblemError, Unreachable):  # the frame then has no events
+                await watcher.fetch_earlier_events()
+
+        for index, watcher in enumerate(watchers):
+            if watcher.snapshot.cluster is None:
                 _print_watcher_error(watcher, with_name=ui.meshes > 1)
             else:
-                console.print(_render_screen(mesh_watchers, replace(ui, mesh=index), max(24, console.height)))
-        return 4 if any(watcher.snapshot.fetched is None for watcher in mesh_watchers) else 0
+                frame = _draw_screen(
+                    watchers, replace(ui, mesh=index), describe_terminal(console), console.width, height
+                )
+                frame.lines.pop()  # no key works here
+                console.print(frame)
+        return 4 if any(watcher.snapshot.cluster is None for watcher in watchers) else 0
 
 
 async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: bool) -> int:
     """Run until q is pressed. Returns 4 if no mesh answers at the start."""
-    async with open_watchers(meshes) as mesh_watchers:
-        await asyncio.gather(*[watcher.refresh_snapshot() for watcher in mesh_watchers])
-        if all(watcher.snapshot.fetched is None for watcher in mesh_watchers):
-            for watcher in mesh_watchers:
+    async with open_watchers(meshes) as watchers:
+        if not await _wait_for_first_answer(watchers):
+            for watcher in watchers:
                 _print_watcher_error(watcher, with_name=len(meshes) > 1)
             return 4
 
-        ui = UiState(readonly=readonly, meshes=len(mesh_watchers))
-        await mesh_watchers[0].refresh_snapshot(ui, rows=console.height)
-        if any(batch.state != "finished" for batch in mesh_watchers[0].snapshot.batches):
-            ui = replace(ui, focus="batches")
         with open_keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
-            await TopApp(mesh_watchers, screen, ui).run(read)
+            await TopApp(watchers, screen, UiState(readonly=readonly, meshes=len(watchers))).run(read)
     return 0
+
+
+async def _wait_for_first_answer(watchers: Sequence[MeshWatcher]) -> bool:
+    """Wait until any mesh has answered. Returns False if all have failed to."""
+    attempts = [asyncio.create_task(watcher.refresh_snapshot()) for watcher in watchers]
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            await attempt
+            if any(watcher.snapshot.cluster is not None for watcher in watchers):
+                return True
+        return False
+    finally:
+        for task in attempts:
+            task.cancel()
+        await asyncio.gather(*attempts, return_exceptions=True)
 
 
 def _print_watcher_error(watcher: MeshWatcher, *, with_name: bool) -> None:
@@ -92,131 +104,98 @@ def _print_watcher_error(watcher: MeshWatcher, *, with_name: bool) -> None:
     sys.stderr.write(f"{prefix}{watcher.snapshot.trouble}\n")
 
 
-def _render_screen(mesh_watchers: Sequence[MeshWatcher], ui: UiState, height: int) -> RenderableType:
-    now = monotonic()
-    mesh_tabs = [
-        build_tab(index + 1, watcher.name, watcher.snapshot, now, active=index == ui.mesh)
-        for index, watcher in enumerate(mesh_watchers)
-        if len(mesh_watchers) > 1
-    ]
-    return render_frame(mesh_watchers[ui.mesh].snapshot, ui, now, height, mesh_tabs)
+def _draw_screen(watchers: Sequence[MeshWatcher], ui: UiState, terminal: Terminal, width: int, height: int) -> Frame:
+    tabs = [MeshTab(number, watcher.name, watcher.snapshot) for number, watcher in enumerate(watchers, 1)]
+    scene = Scene(watchers[ui.mesh].snapshot, ui, monotonic(), terminal)
+    return draw_frame(scene, width, height, tabs if len(tabs) > 1 else ())
 
 
 class TopApp:
-    """The state of the screen, and its background work: fetching, events, and pending control requests."""
+    """The state of the screen, and its background work: the watchers, and the commands that are under way."""
 
     def __init__(self, watchers: Sequence[MeshWatcher], screen: Live, ui: UiState) -> None:
-        self.watchers = watchers
-        self.screen = screen
-        self.ui = ui
-        self.done = asyncio.Event()
-        self.controls: set[asyncio.Task[None]] = set()
-        self.wake = asyncio.Event()
-
-    @property
-    def watcher(self) -> MeshWatcher:
-        """The watcher of the mesh on the screen."""
-        return self.watchers[self.ui.mesh]
+        self._watchers = watchers
+        self._screen = screen
+        self._ui = ui
+        self._terminal = describe_terminal(screen.console)
+        self._has_news = asyncio.Event()
+        self._is_done = asyncio.Event()
+        self._group = asyncio.TaskGroup()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def run(self, read: Callable[[], list[str] | None]) -> None:
-        loop = asyncio.get_running_loop()
-        loop.add_reader(sys.stdin.fileno(), self.handle_keys, read)
-        loops: list[Coroutine[Any, Any, object]] = [
-            self.refresh_forever(),
-            self.refresh_summaries(),
-            self.redraw_forever(),
-            *[watcher.follow_events() for watcher in self.watchers],
-            self.done.wait(),
-        ]
-        background = [asyncio.create_task(coroutine) for coroutine in loops]
+        if self._terminal.colours > 16:  # the answer arrives like a key
+            self._screen.console.file.write(ASK_FOR_BACKGROUND)
 
+        loop = asyncio.get_running_loop()
+        loop.add_reader(sys.stdin.fileno(), self._handle_input, read)
         try:
-            ended, _ = await asyncio.wait(background, return_when=asyncio.FIRST_COMPLETED)
-            for task in ended:
-                task.result()
+            async with self._group:
+                self._follow_ui()
+                for watcher in self._watchers:
+                    watcher.on_change = self._has_news.set
+                    self._start(watcher.run())
+                self._start(self._redraw_forever())
+
+                await self._is_done.wait()
+                for task in self._tasks:
+                    task.cancel()
         finally:
             loop.remove_reader(sys.stdin.fileno())
-            for task in [*background, *self.controls]:
-                task.cancel()
-            await asyncio.gather(*background, *self.controls, return_exceptions=True)
 
-    async def refresh_forever(self) -> None:
-        """Fetch repeatedly. A slow view is fetched less often, so that watching costs the nodes little."""
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._group.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _redraw_forever(self) -> None:
         while True:
-            started = monotonic()
-            self.wake.clear()
-            await self.watcher.refresh_snapshot(self.ui, rows=self.screen.console.height)
-            pause = min(MAX_FETCH_PAUSE, max(MIN_FETCH_PAUSE, FETCH_PAUSE_FACTOR * (monotonic() - started)))
+            self._has_news.clear()
+            self._follow_ui()  # the terminal may have been resized
+            self._draw()
+            await asyncio.sleep(MIN_REDRAW_PAUSE)
             with suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self.wake.wait()
+                await asyncio.wait_for(self._has_news.wait(), MAX_REDRAW_PAUSE - MIN_REDRAW_PAUSE)
 
-    async def refresh_summaries(self) -> None:
-        """Fetch the summaries of the meshes that are not on the screen."""
-        while True:
-            await asyncio.gather(*[other.refresh_snapshot() for other in self.watchers if other is not self.watcher])
-            await asyncio.sleep(SUMMARY_INTERVAL)
+    def _draw(self) -> None:
+        width, height = self._screen.console.size
+        self._screen.update(_draw_screen(self._watchers, self._ui, self._terminal, width, height), refresh=True)
 
-    async def redraw_forever(self) -> None:
-        while True:
-            self.draw_screen()
-            await asyncio.sleep(REDRAW_INTERVAL)
+    def _follow_ui(self, *, is_changed: bool = False) -> None:
+        """Tell the watchers what is on the screen."""
+        height = self._screen.console.height
+        for index, watcher in enumerate(self._watchers):
+            # The first screen has other panels too. The next rows are fetched before the cursor reaches the last.
+            watcher.rows = (height // 3 if self._ui.screen == "cluster" else height) + SCROLL_ROWS
+            watcher.show(self._ui if index == self._ui.mesh else None, is_changed=is_changed)
 
-    def draw_screen(self) -> None:
-        self.screen.update(_render_screen(self.watchers, self.ui, self.screen.console.height), refresh=True)
+    def _handle_input(self, read: Callable[[], list[str] | None]) -> None:
+        keys = read()
+        if keys is None:  # the terminal is gone
+            self._is_done.set()
+        if keys is None or self._is_done.is_set():
+            return
 
-    def handle_keys(self, read: Callable[[], list[str] | None]) -> None:
-        names = read()
-        if names is None:  # the terminal is gone
-            self.done.set()
-        else:
-            for key in names:
+        for key in keys:
+            if key in ("dark", "light"):
+                self._terminal = self._terminal._replace(background="dark" if key == "dark" else "light")
+            else:
                 self._apply_key(key)
-        self.draw_screen()
+        self._follow_ui()
+        self._draw()
 
     def _apply_key(self, key: str) -> None:
-        before = self.ui
-        watcher = self.watcher
-        self.ui, command = handle_key(before, key, watcher.snapshot)
-        # Only a screenful of rows is fetched beyond the cursor.
-        has_scrolled = self.ui.cursor // SCROLL_ROWS > before.cursor // SCROLL_ROWS
-        if has_scrolled or _get_query_state(before) != _get_query_state(self.ui):
-            self.wake.set()
+        watcher = self._watchers[self._ui.mesh]
+        self._ui, command = handle_key(self._ui, key, watcher.snapshot)
+        if isinstance(command, Quit):
+            self._is_done.set()
+        elif command is not None:
+            self._start(self._send_command(watcher, command))
 
-        match command:
-            case Quit():
-                self.done.set()
-            case ControlCommand() | TaskBatchCommand():
-                task = asyncio.create_task(self.send_control(watcher, command))
-                self.controls.add(task)
-                task.add_done_callback(self.controls.discard)
-
-    async def send_control(self, watcher: MeshWatcher, command: Command) -> None:
-        message, waiting = await watcher.send_command(command)
-        self.ui = replace(self.ui, message=message)
-        if waiting is not None and watcher is self.watcher:
-            self.ui = replace(self.ui, unconfirmed=waiting)
-        self.wake.set()
-        self.draw_screen()
-
-
-def parse_keys(data: bytes) -> list[str]:
-    """Return the keys in one read. Unknown sequences are left out."""
-    names = [KEY_NAMES.get(part, part) for part in _KEY.findall(data.decode(errors="ignore"))]
-    return list(filter(_is_known_key, names))
-
-
-def _is_known_key(key: str) -> bool:
-    """Check for a printable character, or a name from `KEY_NAMES`. An unknown sequence has other characters."""
-    return key.isprintable() if len(key) == 1 else key.isalpha()
-
-
-@contextmanager
-def open_keyboard() -> Iterator[Callable[[], list[str] | None]]:
-    """Let keys arrive immediately and without echo during the block.
-
-    Yields a function that returns the pressed keys, or None once the terminal is gone.
-    """
-    fd = sys.stdin.fileno()
-    with read_single_keys(fd):
-        yield lambda: parse_keys(data) if (data := os.read(fd, 256)) else None
+    async def _send_command(self, watcher: MeshWatcher, command: Command) -> None:
+        message, waiting = await send_command(watcher.client, command, watcher.snapshot)
+        self._ui = replace(self._ui, message=message)
+        if waiting is not None and watcher is self._watchers[self._ui.mesh]:
+            self._ui = replace(self._ui, unconfirmed=waiting)
+        self._follow_ui(is_changed=True)
+        self._draw()

@@ -1,261 +1,395 @@
-"""Fetches the state of each mesh over HTTP, and follows its events. Keeps the last state if a node dies."""
+"""Polls a mesh over HTTP, and follows its events. The last data stays if a request fails.
+
+Each feed has a loop of its own, so a slow list delays nothing else. A loop starts again when the user needs other data
+from it, and when the overview has moved to another node: a request to a node that hangs would otherwise take its whole
+timeout.
+"""
 
 import asyncio
-import time
-from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from datetime import datetime
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
-from collect_node.plugin.faults import name_hosts
-from collect_node.plurals import format_count
-from collect_node.schema.cluster import Cluster
-from collect_node.schema.tasks import TASK_STATES, Task
+from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node.schema.cluster import Event, MeshOverview
+from collect_node.schema.tasks import TASK_STATES, Task, TaskPage
 from collect_node.site_status import sort_sites
-from tui.pages import MESH_PAGES, SITE_PAGES, TASK_PAGES
-from tui.task_batches import list_rate_keys
-from tui.view import (
-    HISTORY_LENGTH,
-    STATE_ORDER,
-    Command,
-    Snapshot,
-    TaskBatchCommand,
-    TextPage,
-    UiState,
-    describe_tasks,
-)
+from tui import events, members, timeline
+from tui.draw.layout import render_plain
+from tui.formats import parse_time
+from tui.pages import PAGES
+from tui.snapshot import FeedName, LastLoad, PageContent, Snapshot
+from tui.ui import UiState
+from tui.work import STATE_GROUPS
 
 PAGE_SIZE = 1000
-"""Tasks in one answer, at most."""
+"""The most tasks in one answer."""
 FIRST_BATCHES = 8
-"""The batches that the first screen fetches, beyond its cursor."""
-MAX_EVENTS = 500
+"""The batches that the first screen fetches."""
+SCROLL_ROWS = 8
+"""A list is fetched again when its cursor has moved by this many rows."""
 EARLIER_TASKS = 20
-"""The events begin with the recent runs of this many tasks."""
+"""The events begin with the last runs of this many tasks."""
 RECONNECT_DELAY = 2.0
 """Seconds before reconnecting to the event stream after it ends or fails."""
+MIN_NODE_TIMEOUT = 2.0
+MAX_NODE_TIMEOUT = 20.0
+"""Seconds that a node has for the overview before the next one is asked. It may wait one second for the others."""
+MAX_PAUSE = 5.0
+PAUSE_FACTOR = 15
+"""A list pauses for this multiple of the time that it has taken, so that watching costs a busy mesh little."""
+
+Fields = dict[str, Any]
+"""New values for some fields of the snapshot."""
+
+
+class Feed(NamedTuple):
+    """One source of data.
+
+    Attributes:
+        pause: The least seconds between an answer and the next request.
+        identify: Returns a value that changes if other data is needed, or None if the screen needs none.
+        is_paced: Whether a slow answer makes the pause longer.
+
+    """
+
+    pause: float
+    identify: Callable[[UiState], Hashable | None]
+    fetch: Callable[[UiState], Awaitable[Fields]]
+    is_paced: bool = True
 
 
 class MeshWatcher:
-    """Holds the last snapshot. `clock`: seconds, monotonic. `name`: the mesh's name."""
+    """Keeps the snapshot of one mesh up to date.
+
+    Attributes:
+        clock: Returns monotonic seconds.
+        rows: The number of tasks that the screen can show.
+        on_change: Is called whenever a feed has changed the snapshot.
+
+    """
 
     def __init__(self, client: AsyncClient, clock: Callable[[], float], name: str = "") -> None:
         self.client = client
         self.clock = clock
         self.name = name
         self.snapshot = Snapshot()
-        self.events: deque[str] = deque(maxlen=MAX_EVENTS)
+        self.rows = 50
+        self.on_change: Callable[[], None] = lambda: None
+
+        self._ui: UiState | None = None
+        self._loops: dict[str, tuple[Hashable, asyncio.Task[None]]] = {}
+        self._group: asyncio.TaskGroup | None = None
+        self._node_timeout = MAX_NODE_TIMEOUT
+        self._filters_batches = True
+        """False once a node of version 3.4.0 has refused to leave out the tasks of batches."""
+        self._feeds: dict[FeedName, Feed] = {
+            "overview": Feed(1.0, lambda _: "always", self._fetch_overview, is_paced=False),
+            "history": Feed(600.0, lambda _: "always", self._fetch_history),
+            "placement": Feed(30.0, self._identify_placement, self._fetch_placement),
+            "tasks": Feed(2.0, self._identify_tasks, self._fetch_tasks),
+            "batches": Feed(2.0, self._identify_batches, self._fetch_batches),
+            "limits": Feed(3.0, self._identify_limits, self._fetch_limits),
+            "details": Feed(1.0, self._identify_details, self._fetch_details),
+        }
 
     async def refresh_snapshot(self, ui: UiState | None = None, rows: int = 0) -> None:
-        """Fetch the summary, what `ui` needs, and `rows` tasks below its cursor. After an error, the old data stays."""
-        try:
-            cluster = await self.client.get_cluster()
-            visible = await self._fetch_visible_fields(ui, cluster, rows) | {"events": tuple(self.events)} if ui else {}
-        except (Unreachable, ProblemError) as error:
-            self.snapshot = msgspec.structs.replace(self.snapshot, trouble=str(error))
+        """Fetch the overview once, and then all that `ui` shows, with `rows` tasks below its cursor."""
+        self.rows = rows or self.rows
+        await self._refresh_feed("overview", ui or UiState())
+        if ui is not None and self.snapshot.trouble is None:
+            needed = [
+                name for name, feed in self._feeds.items() if name != "overview" and feed.identify(ui) is not None
+            ]
+            await asyncio.gather(*(self._refresh_feed(name, ui) for name in needed))
+
+    # ---- the loops
+
+    async def run(self) -> None:
+        """Poll the mesh until this is cancelled."""
+        async with asyncio.TaskGroup() as self._group:
+            self._restart_loops()
+            await asyncio.Event().wait()
+
+    def show(self, ui: UiState | None, *, is_changed: bool = False) -> None:
+        """Follow what the user looks at.
+
+        Args:
+            ui: The state of the screen, or None if it shows another mesh.
+            is_changed: Whether the user has changed the mesh, so that the lists must be fetched at once.
+
+        """
+        self._ui = ui
+        if is_changed:
+            for name in ("tasks", "batches", "limits", "details"):
+                self._stop_loop(name)
+        self._restart_loops()
+
+    def _restart_loops(self) -> None:
+        """Run a loop for each feed that is needed. A loop goes on if it would ask the same node for the same data."""
+        if self._group is None:
             return
+        url = self.snapshot.url
+        self._run_loop("overview", "always", lambda: self._poll_feed("overview"))
+        self._run_loop("events", url or None, self.follow_events)
 
-        self.snapshot = msgspec.structs.replace(
-            self.snapshot,
-            cluster=cluster,
-            history=(*self.snapshot.history, cluster.records_per_s)[-HISTORY_LENGTH:],
-            fetched=self.clock(),
-            url=self.client.url,
-            trouble=None,
-            **visible,
-        )
+        for name, feed in self._feeds.items():
+            if name != "overview":
+                query = feed.identify(self._ui) if self._ui is not None and url else None
+                self._run_loop(name, None if query is None else (url, query), functools.partial(self._poll_feed, name))
 
-    async def _fetch_tasks(self, ui: UiState, cluster: Cluster, rows: int) -> list[Task]:
+    def _run_loop(self, name: str, query: Hashable | None, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start a loop, unless it runs with this `query` already. With None, only stop it."""
+        if name in self._loops and self._loops[name][0] != query:
+            self._stop_loop(name)
+        if query is not None and name not in self._loops and self._group is not None:
+            self._loops[name] = query, self._group.create_task(run())
+
+    def _stop_loop(self, name: str) -> None:
+        if name in self._loops:
+            _, task = self._loops.pop(name)
+            task.cancel()
+
+    async def _poll_feed(self, name: FeedName) -> None:
+        feed = self._feeds[name]
+        while True:
+            started = monotonic()
+            await self._refresh_feed(name, self._ui or UiState())
+            self.on_change()
+            if name == "overview":
+                self._restart_loops()
+
+            pause = feed.pause
+            if name in self.snapshot.errors:
+                pause = min(pause, MAX_PAUSE)
+            elif feed.is_paced:
+                pause = max(pause, min(MAX_PAUSE, PAUSE_FACTOR * (monotonic() - started)))
+            await asyncio.sleep(pause)
+
+    async def _refresh_feed(self, name: FeedName, ui: UiState) -> None:
+        try:
+            fields = await self._feeds[name].fetch(ui)
+        except (Unreachable, ProblemError) as error:
+            self._update(errors={**self.snapshot.errors, name: str(error)})
+        else:
+            errors = {feed: error for feed, error in self.snapshot.errors.items() if feed != name}
+            self._update(**fields, errors=errors, fetched={**self.snapshot.fetched, name: self.clock()})
+
+    def _update(self, **fields: Any) -> None:
+        self.snapshot = replace(self.snapshot, **fields)
+
+    def _read_mesh_time(self) -> float:
+        return self.snapshot.estimate_mesh_time(self.clock())
+
+    # ---- the mesh
+
+    async def _fetch_overview(self, _: UiState) -> Fields:
+        started = monotonic()
+        timeout = self._node_timeout
+        self._node_timeout = min(MAX_NODE_TIMEOUT, 2 * timeout)  # if no node answers in time, all may just be slow
+        overview = await self.client.get_overview(timeout=timeout)
+        seconds = (monotonic() - started) % timeout  # without the time that nodes have let pass
+        self._node_timeout = min(MAX_NODE_TIMEOUT, max(MIN_NODE_TIMEOUT, 2.5 * seconds))
+        return self._apply_overview(overview) | {"url": self.client.url}
+
+    def _apply_overview(self, overview: MeshOverview) -> Fields:
+        before = self.snapshot
+        at = parse_time(overview.as_of)
+        known = {node.id: before.last_loads[node.id] for node in overview.nodes if node.id in before.last_loads}
+        last_loads = known | {node.id: LastLoad(node.load, at) for node in overview.nodes if node.load}
+
+        unseen = (node.id for node in overview.nodes if members.may_work_unseen(node, overview))
+        missing = [last_loads[node].load for node in unseen if node in last_loads]
+        changes = events.compare_clusters(before.cluster, overview, at) if before.cluster else []
+        return {
+            "cluster": overview,
+            "last_loads": last_loads,
+            "timeline": timeline.add_overview(before.timeline, overview, missing),
+            "events": before.events.add_entries(changes),
+        }
+
+    async def _fetch_history(self, _: UiState) -> Fields:
+        try:
+            history = await self.client.get_history(by_node=True)
+        except ProblemError:  # the token is that of a tenant, or the node has version 3.4.0
+            assert self.snapshot.cluster is not None
+            return {"timeline": timeline.add_total_rows(self.snapshot.timeline, self.snapshot.cluster)}
+        return {"timeline": timeline.add_history(self.snapshot.timeline, history)}
+
+    def _identify_placement(self, ui: UiState) -> Hashable | None:
+        """The placement changes only with the members and their slots, and takes the nodes long to work out."""
+        if len(self.snapshot.nodes) < 2 or ui.screen not in ("cluster", "nodes", "node"):
+            return None
+        return tuple((node.id, node.state == "dead", bool(node.load), node.slots) for node in self.snapshot.nodes)
+
+    async def _fetch_placement(self, _: UiState) -> Fields:
+        placements = tuple(await self.client.list_placements())
+        before = self.snapshot
+        if "placement" not in before.fetched:
+            return {"placements": placements}
+        changes = events.compare_placements(before.placements, placements, before.node_names, self._read_mesh_time())
+        return {"placements": placements, "events": before.events.add_entries(changes)}
+
+    def _identify_limits(self, ui: UiState) -> Hashable | None:
+        return "all" if ui.screen == "cluster" and ui.page is None else None
+
+    async def _fetch_limits(self, _: UiState) -> Fields:
+        return {"limits": tuple(await self.client.list_resources())}
+
+    # ---- batches and tasks
+
+    def _count_wanted_rows(self, ui: UiState) -> int:
+        cursor = ui.cursor if ui.focus == "work" and ui.page is None else 0
+        return cursor // SCROLL_ROWS * SCROLL_ROWS + self.rows
+
+    def _identify_batches(self, ui: UiState) -> Hashable | None:
+        if ui.screen == "batches" and ui.page is None:
+            return ui.tenant, self._count_wanted_rows(ui)
+        # The problems of batches are also shown above the nodes, and on their own page.
+        shows_problems = ui.page.name == "warnings" if ui.page else ui.screen in ("cluster", "nodes")
+        return (ui.tenant, FIRST_BATCHES) if shows_problems else None
+
+    async def _fetch_batches(self, ui: UiState) -> Fields:
+        wanted = self._count_wanted_rows(ui) if ui.screen == "batches" else FIRST_BATCHES
+        page = await self.client.list_batches(tenant=ui.tenant, limit=min(PAGE_SIZE, wanted))
+        before = self.snapshot
+        changes = events.compare_batches(before.batches, page.items, self._read_mesh_time())
+        log = before.events.add_entries(changes) if "batches" in before.fetched else before.events
+        return {"batches": tuple(page.items), "are_batches_complete": page.complete, "events": log}
+
+    def _identify_tasks(self, ui: UiState) -> Hashable | None:
+        if ui.page is not None or ui.screen not in ("cluster", "tasks", "node", "batch"):
+            return None
+        return ui.screen, ui.task_scope, ui.filter, ui.sort, ui.tenant, self._count_wanted_rows(ui)
+
+    async def _fetch_tasks(self, ui: UiState) -> Fields:
         """Fetch the tasks. The nodes filter by state, name and tenant.
 
-        They cannot filter by id or steward, so a whole page of tasks is fetched and searched here.
+        They cannot filter by id or steward, so a whole page of tasks is fetched for those, and searched here.
         """
         words = ui.filter.lower().split()
         states = [word for word in words if word in TASK_STATES]
         name = max((word for word in words if word not in states), key=len, default=None)
         # The screen of a node shows only its share of the tasks.
-        cursor = ui.cursor if ui.focus == "tasks" else 0
-        wanted = (cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
+        wanted = self._count_wanted_rows(ui) * (len(self.snapshot.nodes) if ui.screen == "node" else 1)
 
-        by_id = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
-        # The word may be a task's id or the name of its steward instead.
-        if name and (not by_id or any(name in node.name.lower() for node in cluster.nodes)):
-            by_id |= await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE))
-        return list(by_id.values())
+        pages = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
+        is_found = any(page.items for page in pages)
+        if name and (not is_found or any(name in node.name.lower() for node in self.snapshot.nodes)):
+            pages += await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE))
 
-    async def _fetch_task_pages(self, ui: UiState, states: list[str], name: str | None, wanted: int) -> dict[str, Task]:
-        """Fetch up to `wanted` tasks by id."""
+        tasks = {task.id: task for page in pages for task in page.items}
+        return {
+            "tasks": tuple(tasks.values()),
+            "tasks_of": ui.task_scope,
+            "has_all_tasks": len(tasks) < wanted and not any(page.next for page in pages),
+            "are_tasks_complete": not any(page.partial for page in pages),
+        }
+
+    async def _fetch_task_pages(self, ui: UiState, states: list[str], name: str | None, wanted: int) -> list[TaskPage]:
+        """Fetch about `wanted` tasks. To sort them by state, each group of states is asked for in turn."""
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
-        # To sort by state, each group of states is asked for in turn.
-        state_groups = [states] if states or sort or ui.cause else STATE_ORDER
-        tenant, batch = ui.batch or (ui.tenant, None)
+        groups: Sequence[Sequence[str]] = [states] if states or sort or ui.cause else STATE_GROUPS
 
-        by_id = dict[str, Task]()
-        for state_group in state_groups:
+        pages: list[TaskPage] = []
+        for group in groups:
+            left = wanted - sum(len(page.items) for page in pages)
+            if "failed" in group:  # failing tasks are listed first, even if more tasks run than fit the screen
+                left = max(left, wanted // 2)
             cursor = None
-            while (limit := min(PAGE_SIZE, wanted - len(by_id))) > 0:
-                page = await self.client.list_tasks(
-                    state=state_group,
-                    name=name,
-                    tenant=tenant,
-                    batch=batch,
-                    error=ui.cause,
-                    sort=sort,
-                    limit=limit,
-                    cursor=cursor,
+            while left > 0:
+                page = await self._list_tasks(
+                    ui, state=group, name=name, sort=sort, limit=min(PAGE_SIZE, left), cursor=cursor
                 )
-                by_id |= {task.id: task for task in page.items}
+                pages.append(page)
                 cursor = page.next
-                if cursor is None:
-                    break
-        return by_id
+                left = left - len(page.items) if cursor else 0
+        return pages
 
-    async def _fetch_visible_fields(self, ui: UiState, cluster: Cluster, rows: int) -> dict[str, Any]:
-        """Fetch the fields of the snapshot that are on the screen."""
+    async def _list_tasks(self, ui: UiState, **query: Any) -> TaskPage:
+        """List the tasks of the open batch or cause, or else those that are in no batch."""
+        tenant, batch = ui.batch or (ui.tenant, None)
+        if ui.batch is None and ui.cause is None and self._filters_batches:
+            try:
+                return await self.client.list_tasks(tenant=tenant, batched=False, **query)
+            except ProblemError as error:
+                if not any("batched" in item.pointer for item in error.problem.errors):
+                    raise
+                self._filters_batches = False
+        return await self.client.list_tasks(tenant=tenant, batch=batch, error=ui.cause, **query)
+
+    # ---- the open task, batch or page
+
+    def _identify_details(self, ui: UiState) -> Hashable | None:
         if ui.page is not None:
-            return {"page": ui.page, "lines": tuple(await self._fetch_page_lines(ui.page))}
+            return ui.page if ui.page.name in PAGES else None
+        return (ui.screen, ui.ref, ui.batch) if ui.screen in ("task", "batch", "sites") else None
+
+    async def _fetch_details(self, ui: UiState) -> Fields:
+        if ui.page is not None:
+            try:
+                content = await PAGES[ui.page.name](self.client, ui.page)
+            except ProblemError as error:
+                content = PageContent((render_plain(str(error), "warn"),))
+            return {"page": ui.page, "content": content}
         if ui.screen == "sites":
             return {"task": None, "sites": tuple(sort_sites(await self.client.list_sites()))}
-        if ui.screen == "batches":
-            return await self._fetch_batches(ui, ui.cursor + rows)
         if ui.screen == "task":
-            task = await self.client.get_task(ui.ref)
-            if task.sites is not None:
-                sites = sort_sites(await self.client.list_sites(task=task.id)) if task.sites.count else []
-                return {"task": task, "sites": tuple(sites), "streams": (), "shards": ()}
-            return {
-                "task": task,
-                "streams": tuple(await self.client.get_streams(ui.ref)),
-                "shards": tuple(await self.client.preview_shards(ui.ref)),
-            }
-        if ui.screen == "nodes":
-            return {}
+            return await self._fetch_task(await self.client.get_task(ui.ref))
 
-        fields: dict[str, Any] = {"task": None, "sites": (), "batch": None}
-        if ui.batch is not None:
-            fields["batch"] = await self.client.get_batch(ui.batch.name, tenant=ui.batch.tenant)
-            fields |= await self._fetch_rate_keys(ui.batch.tenant)
-        elif ui.screen == "cluster":
-            fields |= await self._fetch_batches(ui, FIRST_BATCHES + (ui.cursor if ui.focus == "batches" else 0))
-            fields |= await self._fetch_rate_keys(ui.tenant)
-        tasks = await self._fetch_tasks(ui, cluster, rows)
-        return fields | {"tasks": tuple(tasks), "tasks_of": ui.task_scope}
+        assert ui.batch is not None
+        return {"batch": await self.client.get_batch(ui.batch.name, tenant=ui.batch.tenant)}
 
-    async def _fetch_batches(self, ui: UiState, wanted: int) -> dict[str, Any]:
-        page = await self.client.list_batches(tenant=ui.tenant, limit=min(PAGE_SIZE, wanted))
-        return {"batches": tuple(page.items), "are_batches_complete": page.complete}
+    async def _fetch_task(self, task: Task) -> Fields:
+        if task.sites is not None:
+            sites = sort_sites(await self.client.list_sites(task=task.id)) if task.sites.count else []
+            return {"task": task, "sites": tuple(sites), "streams": (), "shards": ()}
+        streams = await self.client.get_streams(task.id)
+        shards = await self.client.preview_shards(task.id)
+        return {"task": task, "sites": (), "streams": tuple(streams), "shards": tuple(shards)}
 
-    async def _fetch_rate_keys(self, tenant: str | None) -> dict[str, Any]:
-        keys = list_rate_keys(await self.client.list_resources(), tenant)
-        return {"rate_keys": tuple(use for use in keys if use.backlog)}
+    # ---- events
 
-    async def _fetch_page_lines(self, page: TextPage) -> list[str]:
-        fetch = (TASK_PAGES | SITE_PAGES | MESH_PAGES).get(page.name)
-        try:
-            return await fetch(self.client, page.ref) if fetch else []
-        except ProblemError as error:
-            return [str(error)]
-
-    async def send_command(self, command: Command) -> tuple[str, Command | None]:
-        """Carry out a command. Returns the message to show, and the part that waits because it would destroy data."""
-        if isinstance(command, TaskBatchCommand):
-            return await self._control_batch(command)
-
-        losses: dict[str, str] = {}
-        message = await self.control_tasks(
-            command.action, *command.refs, site=command.site, yes=bool(command.losses), on_loss=losses.__setitem__
-        )
-        waiting = command._replace(refs=tuple(losses), losses="\n".join(losses.values()))
-        return message, waiting if losses else None
-
-    async def _control_batch(self, command: TaskBatchCommand) -> tuple[str, TaskBatchCommand | None]:
-        tenant, name = command.batch
-        warnings: list[str] = []
-        try:
-            count = await self.client.control_tasks(
-                command.action,
-                tenant=tenant,
-                batch=name,
-                error=command.cause,
-                yes=bool(command.losses),
-                on_warning=warnings.append,
-            )
-        except Unconfirmed as error:
-            return error.problem.detail, command._replace(losses=error.problem.detail)
-        except (ProblemError, Unreachable) as error:
-            return f"{name}: {error}", None
-        return "; ".join([f"{command.action} {name}: {format_count(count, 'task')}", *warnings]), None
-
-    async def control_tasks(
-        self,
-        action: str,
-        *refs: str,
-        site: str | None = None,
-        yes: bool = False,
-        on_loss: Callable[[str, str], None] = lambda _ref, _text: None,
-    ) -> str:
-        """Apply an action. Returns the message to show. `on_loss` gets each task that needs `yes`, and the reason."""
-        done = []
-        refused = []
-        for ref in refs:
-            try:
-                done.append(await self._control_task(action, ref, site, yes=yes))
-            except Unconfirmed as error:
-                on_loss(ref, error.problem.detail)
-                refused.append(error.problem.detail)
-            except ProblemError as error:
-                refused.append(f"{describe_tasks(self.snapshot, [ref])}: {error}")
-            except Unreachable as error:
-                refused.append(str(error))
-                break
-
-        if len(refs) == 1:
-            return (done or refused)[0]
-        return "; ".join([f"{action}: {len(done):,} of {format_count(len(refs), 'task')}", *refused[:1]])
-
-    async def _control_task(self, action: str, ref: str, site: str | None, *, yes: bool) -> str:
-        key, _, text = action.partition("=")
-        if not text:
-            task = await self.client.control_task(ref, action, site=site, yes=yes)
-            if site:
-                return f"{task.name}: {action} requested at {site}"
-            state = {"delete": "deleted", "cancel-run": "cancelling the run"}.get(action, task.state)
-            return "; ".join([f"{task.name or task.id}: {state}", *task.warnings])
-
-        number_or_text = int(text) if text.isdecimal() else text
-        value = None if text == "none" else number_or_text
-        task = await self.client.update_task(ref, {"limits": {key: value}} if key == "rate" else {key: value})
-        return f"{task.name or task.id}: {action}"
+    async def fetch_earlier_events(self) -> None:
+        """Begin the log of events with the last runs, unless it has begun. Raises ProblemError, Unreachable."""
+        if self.snapshot.events.since is None and self.snapshot.cluster is not None:
+            page = await self._list_tasks(UiState(), sort="-updated", limit=EARLIER_TASKS)
+            tasks = [task for task in page.items if not task.batch]
+            log = events.record_earlier_runs(self.snapshot.events, tasks, self.snapshot.cluster)
+            self._update(events=log._replace(since=self._read_mesh_time()))
 
     async def follow_events(self) -> None:
-        """Collect events forever, from whichever node answers. The runs that have ended last come first."""
+        """Record events until this is cancelled, from whichever node answers."""
         while True:
+            if self.snapshot.events.since is not None:
+                self._update(events=self.snapshot.events._replace(has_gaps=True))
             with suppress(Unreachable, ProblemError):
-                if not self.events:
-                    page = await self.client.list_tasks(sort="-updated", limit=EARLIER_TASKS)
-                    self.events.extend(format_earlier_runs(page.items))
+                await self.fetch_earlier_events()
                 async for event in self.client.stream_events():
-                    subject = next(filter(None, map(event.data.get, ("name", "task", "node", "id"))), "")
-                    error = name_hosts(event.data.get("error") or "", [event.data.get("host", "")])
-                    parts = (time.strftime("%X"), event.kind, subject, event.data.get("state"), error)
-                    self.events.append("  ".join(map(str, filter(None, parts))))
+                    self._record_event(event)
             await asyncio.sleep(RECONNECT_DELAY)
 
+    def _record_event(self, event: Event) -> None:
+        cluster = self.snapshot.cluster
+        if event.kind != "member" or cluster is None:
+            self._update(events=events.record_event(self.snapshot.events, event, self._read_mesh_time()))
+            return
 
-def format_earlier_runs(tasks: Sequence[Task]) -> list[str]:
-    """Format the recent runs of the tasks as events, oldest first. Runs before today have their date."""
-    today = datetime.now().astimezone().date()
-    runs = sorted((run.finished_at, task.name or task.id, run.state) for task in tasks for run in task.recent_runs)
-    lines = []
-    for finished_at, name, state in runs:
-        local = datetime.fromisoformat(finished_at).astimezone()
-        lines.append(f"{local:{'%X' if local.date() == today else '%Y-%m-%d %X'}}  task  {name}  {state}")
-    return lines
+        # The overview would report a death too, but it waits a second for a node that hangs.
+        died = event.data.get("node") if event.data.get("state") == "dead" else None
+        if any(node.id == died and node.state != "dead" for node in cluster.nodes):
+            nodes = [
+                replace(node, state="dead", load={}, since=None) if node.id == died else node for node in cluster.nodes
+            ]
+            after = replace(cluster, nodes=nodes)
+            changes = events.compare_clusters(cluster, after, self._read_mesh_time())
+            self._update(cluster=after, events=self.snapshot.events.add_entries(changes))
+            self.on_change()
 
 
 class Mesh(msgspec.Struct, frozen=True):

@@ -1,70 +1,148 @@
-"""Takes the picture of `collect top` for the README, on three real nodes. `make pictures` runs it."""
+"""Takes the pictures of `collect top` on real nodes, and records their states for the tests. `make pictures` runs it."""
 
 import asyncio
-import io
+import contextlib
+import json
 import os
 import time
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import pytest
-from rich.console import Console
-from rich.terminal_theme import MONOKAI
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from collect_node import AsyncClient
-from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
+from plugins.shared.concurrency import cancel_and_wait
+from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, wait_until
+from tests.scenarios.rights import needs_networks
 from tests.support.postgresql_statements import execute_sql
-from tui import watcher
-from tui.frame import render_frame
-from tui.view import HISTORY_LENGTH, Snapshot, UiState
+from tests.support.regions import RegionMesh
+from tests.tui.recordings import save_recording
+from tests.tui.svg import render_svg
+from tui.draw.frame import draw_frame
+from tui.draw.scene import Scene
+from tui.draw.theme import Terminal
+from tui.snapshot import Snapshot
+from tui.ui import UiState
+from tui.watcher import MeshWatcher
 
-COLUMNS = 120
-LINES = 22
+COLUMNS = 140
+LINES = 40
 NODES = ("berlin", "lisbon", "oslo")
+BUSY_SECONDS = 100
+"""How long the mesh works before the fault, so that the graphs have a past."""
 TABLES = (
     "orders", "page_views", "order_items", "shipments", "invoices", "customers", "reviews", "stock", "carts", "refunds",
     "products", "prices", "coupons", "tickets", "suppliers", "stores",
 )  # fmt: skip
 SCHEDULED_TASKS = 8
-LARGE_COPIES = ((240_000, 3_000), (480_000, 4_000), (420_000, 2_000))
+LARGE_COPIES = ((900_000, 3_000), (1_500_000, 4_000), (1_100_000, 2_000))
 """Rows and their rate limit, such that the copies still run when the picture is taken."""
 FILE_SINKS = {"orders": "parquet", "page_views": "parquet", "invoices": "csv", "reviews": "jsonl"}
-SVG = """\
-<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" role="img">
-<title>collect top: three nodes share the tasks of a shop</title>
-<style>
-text {{ font-family: Menlo, "DejaVu Sans Mono", Consolas, monospace; font-size: {char_height}px }}
-.{unique_id}-title {{ font-weight: bold }}
-{styles}
-</style>
-<defs>{lines}</defs>
-{chrome}
-<g transform="translate({terminal_x}, {terminal_y})">{backgrounds}{matrix}</g>
-</svg>
-"""
-"""The template of rich would load a font from the internet."""
+
+pytestmark = pytest.mark.processes
 
 
-@pytest.mark.processes
-async def test_top_shows_all_nodes_at_work(tmp_path: Path, postgresql_logical: str) -> None:
+@contextlib.asynccontextmanager
+async def watch_node(node: Node) -> AsyncIterator[MeshWatcher]:
+    async with node.open_client() as client:
+        watcher = MeshWatcher(client, time.monotonic)
+        watcher.show(UiState())
+        watching = asyncio.create_task(watcher.run())
+        try:
+            yield watcher
+        finally:
+            await cancel_and_wait(watching)
+
+
+async def wait_for_state(watcher: MeshWatcher, is_reached: Callable[[Snapshot], object], what: str) -> None:
+    async def check() -> bool:
+        return bool(is_reached(watcher.snapshot))
+
+    await wait_until(check, what, every=0.5)
+
+
+def save_picture(snapshot: Snapshot, name: str, title: str, columns: int = COLUMNS) -> None:
+    scene = Scene(snapshot, UiState(), time.monotonic(), Terminal(background="dark"))
+    Path(os.environ["PICTURES"], name).write_text(render_svg(draw_frame(scene, columns, LINES), title))
+
+
+async def test_top_shows_a_node_that_has_just_died(tmp_path: Path, postgresql_logical: str) -> None:
     async with (
+        RawTestServer(answer_price) as api,
         Mesh(tmp_path, NODES, place=lambda _: LAN_SETUP) as mesh,
         mesh.nodes[0].open_client() as client,
-        watcher.open_watchers([watcher.Mesh("mesh", (mesh.nodes[0].url,), None)]) as (top,),
+        watch_node(mesh.nodes[0]) as top,
     ):
+        await wait_for_state(top, lambda seen: seen.tasks_of, "the first screen is complete")
+        save_recording("empty", top.snapshot)
+
         for name in ("shop", "warehouse"):
             await execute_sql(f"{postgresql_logical}/postgres", f"CREATE DATABASE top_{name}")
             await client.add_connection(name, f"{postgresql_logical}/top_{name}")
         await start_mirror(client, postgresql_logical)
+        await start_batch(client, api.port)
         await start_copies(client, postgresql_logical)
+        await asyncio.sleep(BUSY_SECONDS)
+        save_recording("busy", top.snapshot)
 
-        async def is_busy() -> bool:
-            await top.refresh_snapshot(UiState(), rows=LINES)
-            loads = [node.load for node in top.snapshot.nodes]
-            has_history = len(top.snapshot.history) == HISTORY_LENGTH
-            return has_history and all(load.get("running") and load.get("written_per_s") for load in loads)
+        await mesh.nodes[2].kill()
+        await wait_for_state(top, lambda seen: any(each.taken_from for each in seen.placements), "its slots have moved")
+        await asyncio.sleep(25)
+        save_recording("dead-node", top.snapshot)
+        save_picture(top.snapshot, "top.svg", "collect top: a node has died, and the others have taken over its work")
 
-        await wait_until(is_busy, "each node copies rows", within=90, every=1)
-        await asyncio.to_thread(save_picture, top.snapshot, Path(os.environ["PICTURES"], "top.svg"))
+
+@pytest.mark.root
+@needs_networks
+async def test_top_shows_an_unreachable_region_and_the_conflicts_of_a_merge(tmp_path: Path) -> None:
+    regions = {"oslo-1": "oslo", "oslo-2": "oslo", "oslo-3": "oslo", "lima-1": "lima", "lima-2": "lima"}
+    mesh = RegionMesh(tmp_path, regions, takeover="60s")
+    oslo, lima = mesh.get_node("oslo-1"), mesh.get_node("lima-1")
+
+    async def cut_link() -> None:
+        mesh.isolate_region("lima")
+        await mesh.wait_for_view(oslo, mesh.nodes_in("oslo"))
+
+    async with mesh, oslo.open_client() as here, lima.open_client() as there, watch_node(oslo) as top:
+        for client, names in ((here, ("orders-backfill", "sensor-archive", "customers")), (there, ("clicks", "ad-spend"))):
+            for name in names:
+                await client.submit_task(make_endless_task(name))
+        await asyncio.sleep(BUSY_SECONDS / 4)
+
+        await cut_link()
+        for client, rate in ((here, "50/s"), (there, "400/s")):
+            await client.change_settings({"rates.shop-api": rate})
+        mesh.net.heal()
+        await wait_for_state(top, lambda seen: seen.cluster and seen.cluster.conflicts, "the regions have merged")
+        await asyncio.sleep(BUSY_SECONDS / 4)
+        save_recording("regions", top.snapshot)
+
+        await cut_link()
+        await here.control_task("ad-spend", "pause")
+        await asyncio.sleep(15)
+        save_recording("partition", top.snapshot)
+
+
+def make_endless_task(name: str) -> dict[str, object]:
+    source = {"plugin": "bench", "records": 2_000_000}
+    return {"name": name, "source": source, "sink": {"plugin": "discard"}, "limits": {"rate": 2000}}
+
+
+async def answer_price(request: web.BaseRequest) -> web.Response:
+    item = int(request.path.rpartition("/")[2])
+    if item % 400 == 399:
+        raise web.HTTPNotFound
+    return web.json_response([{"item": item, "store": store, "cents": 100 + item % 900} for store in range(12)])
+
+
+async def start_batch(client: AsyncClient, port: int | None) -> None:
+    await client.change_settings({"rates.shop-api": "60/s"})
+    sink = {"connection": "warehouse", "table": "store_prices", "key": ["item", "store"]}
+    sources = ({"plugin": "http", "url": f"http://localhost:{port}/items/{item}"} for item in range(20_000))
+    lines = (json.dumps({"source": source, "sink": sink, "limits": {"rate_key": "shop-api"}}) for source in sources)
+    await client.submit_bulk("\n".join(lines).encode(), batch="store-prices")
 
 
 async def create_table(server: str, table: str, rows: int) -> None:
@@ -105,9 +183,3 @@ def make_task(table: str, **more: object) -> dict[str, object]:
     plugin = FILE_SINKS.get(table)
     sink = {"plugin": plugin, "path": f"lake/{table}"} if plugin else {"connection": "warehouse", "table": table}
     return {"name": table.replace("_", "-"), "source": {"connection": "shop", "table": table}, "sink": sink, **more}
-
-
-def save_picture(snapshot: Snapshot, path: Path) -> None:
-    console = Console(file=io.StringIO(), width=COLUMNS, height=LINES, record=True, highlight=False)
-    console.print(render_frame(snapshot, UiState(), time.monotonic(), LINES))
-    console.save_svg(str(path), title="collect top", theme=MONOKAI, code_format=SVG, unique_id="top")

@@ -1,0 +1,140 @@
+"""Draws what needs the user's attention, and what has happened."""
+
+from collections.abc import Sequence
+
+from rich.text import Text
+
+from tui.draw.layout import Area, Lines, Panel, draw_panel, fit, join_texts, render_plain, render_title, spread, wrap
+from tui.draw.scene import Scene
+from tui.draw.table import describe_hidden_rows
+from tui.draw.theme import SYMBOLS
+from tui.events import Entry
+from tui.formats import format_clock_time
+from tui.problems import Problem
+
+MAX_REMEDY_LINES = 3
+_EVENT_SYMBOLS = SYMBOLS | {"good": "✓"}
+
+
+def draw_problems(scene: Scene, area: Area, cursor: int | None, *, is_full: bool = False) -> Lines:
+    """Draw the problems from the selected one on. With `is_full`, no text is shortened."""
+    problems = scene.problems
+    if cursor is not None and problems:
+        cursor = min(cursor, len(problems) - 1)
+    width, height = area.inner_width, area.inner_height
+
+    # The details take what room the titles and the remedies leave.
+    for detail_lines in (height,) if is_full else (3, 2, 1):
+        blocks = [draw_problem(scene, problem, width, detail_lines, is_full=is_full) for problem in problems[:height]]
+        if sum(map(len, blocks)) <= height:
+            break
+    blocks += [
+        draw_problem(scene, each, width, detail_lines, is_full=is_full) for each in problems[height : (cursor or 0) + 1]
+    ]
+
+    first = 0
+    while cursor and first < cursor and sum(map(len, blocks[first : cursor + 1])) > height:
+        first += 1
+    has_gaps = sum(map(len, blocks)) + len(blocks) - 1 <= height
+
+    lines: Lines = []
+    selected = range(0)
+    shown = 0
+    for index, block in enumerate(blocks[first:], first):
+        if lines and len(lines) + len(block) > height:
+            break
+        if index == cursor:
+            selected = range(len(lines), len(lines) + len(block))
+        lines += [*block, Text()] if has_gaps else block
+        shown += 1
+
+    count = sum(problem.tone != "quiet" for problem in problems)
+    is_hint_selected = cursor is not None and bool(problems)
+    if not count and not is_hint_selected:
+        lines = [*_draw_all_clear(scene, width), Text(), *lines]
+    panel = Panel(
+        render_title("Needs attention", str(count or "")),
+        lines,
+        more=describe_hidden_rows(first, len(problems) - first - shown),
+        selected=selected,
+        border="line" if cursor is None else "accent",
+    )
+    return draw_panel(panel, area)
+
+
+def _draw_all_clear(scene: Scene, width: int) -> Lines:
+    if scene.describe_age("overview"):
+        return [render_plain("Nothing is known of the last seconds.", "warn")]
+    if not scene.cluster.scanned:
+        return wrap(render_plain("No problem is known, but not all nodes have reported.", "quiet"), width)
+    verdict = scene.cluster.verdict
+    headline = [] if verdict is None else wrap(render_plain(f"  {verdict.headline}.", "quiet"), width, indent="  ")
+    return [Text.assemble(("● ", "good"), "Nothing needs you."), *headline]
+
+
+def draw_problem(scene: Scene, problem: Problem, width: int, detail_lines: int, *, is_full: bool = False) -> Lines:
+    """Draw the title of a problem with its age, up to `detail_lines` of its detail, and its remedy."""
+    age = render_plain("" if problem.since is None else scene.format_time_since(problem.since), "quiet")
+    title_lines = detail_lines if is_full else max(2, detail_lines) if not problem.detail else 1
+    first, *rest = wrap(_render_heading(problem), width - age.cell_len - 2, title_lines, indent="  ")
+
+    detail = wrap(scene.render_sentence(problem.detail, "quiet"), width - 2, detail_lines)
+    remedy = _draw_remedy(problem, width, detail_lines if is_full else MAX_REMEDY_LINES)
+    return [spread(first, age, width), *rest, *(Text.assemble("  ", line) for line in detail), *remedy]
+
+
+def _render_heading(problem: Problem) -> Text:
+    style = "quiet" if problem.tone == "quiet" else "strong"
+    return Text.assemble((f"{SYMBOLS[problem.tone]} ", problem.tone), render_plain(problem.title, style))
+
+
+def _draw_remedy(problem: Problem, width: int, height: int) -> Lines:
+    remedy = render_plain(f"→ {problem.remedy}" if problem.remedy else "", "accent")
+    return [Text.assemble("  ", line) for line in wrap(remedy, width - 2, height, indent="  ")]
+
+
+def draw_worst_problem(scene: Scene, width: int) -> Lines:
+    """Draw the worst problem and its remedy without a frame, for a screen that has no room for the list."""
+    problems = [problem for problem in scene.problems if problem.tone != "quiet"]
+    if not problems:
+        return []
+
+    worst = problems[0]
+    age = "" if worst.since is None else f"({scene.format_time_since(worst.since)})"
+    heading = join_texts(
+        [_render_heading(worst), render_plain(age, "quiet"), scene.render_sentence(worst.detail, "quiet")]
+    )
+    more = render_plain(f"+{len(problems) - 1} in :warnings" if len(problems) > 1 else "", "warn")
+    lines = [spread(heading, more, width - 2), *_draw_remedy(worst, width - 2, 2)]
+    return [fit(Text.assemble(" ", line), width) for line in lines]
+
+
+def draw_events(scene: Scene, area: Area, cursor: int | None = None) -> Lines:
+    """Draw the sum of the successes, and below it the other events, the newest first. The selected one is wrapped."""
+    log = scene.snapshot.events
+    times = [format_clock_time(entry.at, scene.mesh_time) for entry in log.entries[: (cursor or 0) + area.inner_height]]
+    margin = max(map(len, times), default=0)
+
+    def draw_entry(time: str, entry: Entry, height: int = 1) -> Lines:
+        head = Text.assemble((time.rjust(margin), "quiet"), "  ", (_EVENT_SYMBOLS[entry.tone], entry.tone), " ")
+        first, *rest = wrap(scene.render_sentence(entry.text), area.inner_width - head.cell_len, height)
+        return [Text.assemble(head, first), *(Text.assemble(" " * head.cell_len, line) for line in rest)]
+
+    summary = log.summarize_successes(scene.mesh_time)
+    lines = draw_entry("", Entry(0, "good", summary)) if summary else []
+    entries: Sequence[Entry] = log.entries
+    if cursor is not None:
+        cursor = min(cursor, len(entries) - 1) if entries else None
+    first = max(0, (cursor or 0) - area.inner_height // 2)
+
+    selected = range(0)
+    for index, (time, entry) in list(enumerate(zip(times, entries, strict=False)))[first:]:
+        block = draw_entry(time, entry, max(1, area.inner_height // 3) if index == cursor else 1)
+        if index == cursor:
+            selected = range(len(lines), len(lines) + len(block))
+        lines += block
+
+    if not lines:
+        lines = [render_plain("Nothing has happened yet.", "quiet")]
+    panel = Panel(render_title("Events"), lines, selected=selected, border="line" if cursor is None else "accent")
+    return draw_panel(panel, area)
