@@ -318,7 +318,7 @@ class MeshWatcher:
             try:
                 return await self.client.list_tasks(tenant=tenant, batched=False, **query)
             except ProblemError as error:
-                if not any("batched" in item.pointer for item in error.problem.errors):
+                if not error.problem.detail.startswith("batched: unknown parameter"):
                     raise
                 self._filters_batches = False
         return await self.client.list_tasks(tenant=tenant, batch=batch, error=ui.cause, **query)

@@ -113,11 +113,11 @@ def _get_selected_node(scene: Scene) -> Node | None:
     return nodes[min(cursor, len(nodes) - 1)] if nodes and cursor is not None else None
 
 
-def _count_answering(scene: Scene, nodes: Sequence[Node], total: int, noun: str = "nodes ") -> Text:
+def _count_answering(scene: Scene, nodes: Sequence[Node], total: int, *, is_short: bool = False) -> Text:
     """Say how many nodes answer, in a colour if some do not."""
     answering = sum(members.is_answering(node, scene.cluster) for node in nodes)
     style = "quiet" if answering == total else "warn" if answering else "bad"
-    return render_plain(f"{answering} of {total} {noun}up", style)
+    return render_plain(f"{answering} of {total if is_short else format_count(total, 'node')} up", style)
 
 
 # ---- one panel for all regions
@@ -322,7 +322,7 @@ def _draw_bars(scene: Scene, width: int, height: int) -> Lines:
     for region in regions:
         nodes = sorted(_list_nodes(scene, region), key=lambda node: node.name)
         name = Text.assemble(("■ ", f"fill.{colours[region.name]}"), render_plain(region.name, "strong"))
-        count = _count_answering(scene, nodes, region.nodes, noun="")
+        count = _count_answering(scene, nodes, region.nodes, is_short=True)
         labels = [spread(name, count, REGION_LABEL_WIDTH - 2), Text.assemble("  ", _describe_lag(scene, region))]
 
         if _is_unreachable(region):

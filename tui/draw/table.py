@@ -13,7 +13,7 @@ Cell = Text | Callable[[int], Text]
 """The text of a cell, or a function that draws it for a given width."""
 
 MIN_GAP = 2
-MAX_GAP = 4
+MAX_GAP = 10
 MIN_NAME_WIDTH = 8
 MAX_DETAIL_LINES = 4
 
