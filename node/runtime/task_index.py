@@ -45,6 +45,7 @@ class IndexEntry:
     submission: str
     tenant: str
     name: str | None
+    batch: str
     ended_ms: int | None = None
     rows: SubmissionRows | None = None
 
@@ -136,7 +137,8 @@ class TaskIndex:
         entries = {}
         for submission, facts in sorted(submissions.items()):
             if facts.parts and not is_diff_task_name(facts.name):
-                entries[submission] = known.get(submission) or IndexEntry(slot, submission, facts.tenant, facts.name)
+                entry = known.get(submission)
+                entries[submission] = entry or IndexEntry(slot, submission, facts.tenant, facts.name, facts.batch)
         self._entries[slot] = entries
         self._sorted[slot] = list(entries.values())
         return self._sorted[slot]
@@ -148,7 +150,7 @@ class TaskIndex:
                 if slot not in slots or is_diff_task_name(row.name):
                     yield None
                     continue
-                entry = IndexEntry(slot, row.submission, row.tenant, row.name, row.ended_ms)
+                entry = IndexEntry(slot, row.submission, row.tenant, row.name, row.batch, row.ended_ms)
                 if (slot, row.submission) in self._archived:
                     self._archived.move_to_end((slot, row.submission))
                     entry.rows, _ = self._archived[slot, row.submission]

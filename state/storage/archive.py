@@ -517,6 +517,9 @@ class Archive:
             slot, row = result
             return row.ended_ms if search.by_end else 0, slot, row.submission
 
+        if search.batch is not None and search.batched is False:  # no row matches both, and no index serves both
+            return
+
         staged = self._copy_staged_rows(search.slots)
         unstored = [(slot, row) for (slot, _), (row, _) in staged.items() if row and search.matches_row(slot, row)]
         runs: list[Iterable[tuple[int, ArchiveRow]]] = [sorted(unstored, key=get_rank, reverse=search.is_descending)]

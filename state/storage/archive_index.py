@@ -85,6 +85,12 @@ end;
 insert into unindexed select slot, batch from archived;
 commit;
 """
+_UNBATCHED_INDEXES = """
+create index if not exists unbatched_by_id on row_states (state) where batch = '';
+create index if not exists unbatched_by_end on row_states (state, ended_ms) where batch = '';
+create index if not exists unbatched_named_by_id on row_states (is_named, state) where batch = '' and is_named = 1;
+"""
+"""Indexes that older archives lack. SQLite keeps them up to date even under a version that does not know them."""
 _DELETE_STATES = f"delete from row_states where state in {ALL_STATES} and slot = ? and submission = ?"
 
 
@@ -112,6 +118,7 @@ class RowSearch(NamedTuple):
         states: A row must have one of these states as a key of `ArchiveRow.states`.
         is_named: Whether to select only the rows of named tasks.
         by_end: Whether to order the rows by the time at which they ended, instead of by slot and id.
+        batched: True selects only the rows of task batches, and False only the other rows.
 
     """
 
@@ -123,12 +130,15 @@ class RowSearch(NamedTuple):
     ended_after_ms: int = -1
     by_end: bool = False
     is_descending: bool = False
+    batched: bool | None = None
 
     def matches_row(self, slot: int, row: RowHeader) -> bool:
         """Check a row against the filters in Python. This serves for rows that are not in SQLite yet."""
         if slot not in self.slots or self.tenant not in (None, row.tenant) or self.batch not in (None, row.batch):
             return False
         if row.ended_ms <= self.ended_after_ms or (self.is_named and not row.name):
+            return False
+        if self.batched not in (None, bool(row.batch)):
             return False
         return any(state in self.states for state in _list_states(row))
 
@@ -150,6 +160,8 @@ class RowSearch(NamedTuple):
             conditions["s.batch = ? and s.batch <> ''"] = (self.batch,)
         if self.is_named:
             conditions["s.is_named = 1"] = ()
+        if self.batched is not None:
+            conditions["s.batch <> ''" if self.batched else "s.batch = ''"] = ()
 
         # SQLite uses one lower and one upper bound of an index. A plus sign keeps it from using any other condition.
         if self.by_end:
@@ -179,6 +191,8 @@ class RowSearch(NamedTuple):
     def _choose_index(self) -> str:
         """Name the index of the most selective filter, which SQLite cannot know. "" is the primary key."""
         order = "end" if self.by_end else "id"
+        if self.batched is False:
+            return "unbatched_named_by_id" if self.is_named and not self.by_end else f"unbatched_by_{order}"
         if self.is_named:
             return f"named_by_{order}"
         if self.batch is not None:
@@ -196,6 +210,7 @@ def ensure_index(db: sqlite3.Connection) -> None:
     """Create the archive's index tables if they are missing, and then list all rows in the table `unindexed`."""
     if not db.execute("select 1 from sqlite_master where name = 'unindexed'").fetchone():
         db.executescript(_SCHEMA)
+    db.executescript(_UNBATCHED_INDEXES)
 
 
 def drop_index(db: sqlite3.Connection) -> None:

@@ -46,6 +46,7 @@ def compare_searches(archive: Archive, rows: Rows, rng: random.Random) -> None:
             ended_after_ms=rng.choice([-1, 10]),
             by_end=rng.random() < 0.5,
             is_descending=rng.random() < 0.5,
+            batched=rng.choice([None, None, False, True]),
         )
         wanted = [
             (row.ended_ms if search.by_end else 0, key)
@@ -53,6 +54,7 @@ def compare_searches(archive: Archive, rows: Rows, rng: random.Random) -> None:
             if key[0] in search.slots and row.ended_ms > search.ended_after_ms and row.states.keys() & search.states
             if search.tenant in (None, row.tenant) and search.batch in (None, row.batch)
             if row.name or not search.is_named
+            if search.batched in (None, bool(row.batch))
         ]
         found = [(slot, row.submission) for slot, row in archive.search_rows(search)]
         assert found == [key for _, key in sorted(wanted, reverse=search.is_descending)], search
@@ -113,6 +115,9 @@ def test_a_search_takes_as_many_steps_among_many_other_rows() -> None:
         RowSearch(batch="tiny"),
         RowSearch(batch="huge"),
         RowSearch(is_named=True),
+        RowSearch(batched=False),
+        RowSearch(batched=False, is_named=True),
+        RowSearch(batched=False, batch="huge"),
     ]
     orders = list(itertools.product([False, True], repeat=2))
     searches = [each._replace(by_end=by_end, is_descending=down) for each in filters for by_end, down in orders]

@@ -33,6 +33,7 @@ class Candidates:
         self._slots = frozenset(search.slots)
         self._states = expand_states(search.state)
         self._is_named = is_named
+        self._batched = search.batched
         self._has_name = _compile_name_pattern(search.name) if search.name else None
         self._in_memory: dict[int, list[IndexEntry]] = {}
 
@@ -43,6 +44,7 @@ class Candidates:
             tenant=search.tenant or None,
             batch=search.batch or None,
             is_named=bool(is_named) or needs_name,
+            batched=search.batched,
         )
 
     def list_in_memory(self) -> Generator[None, None, list[IndexEntry]]:
@@ -71,6 +73,8 @@ class Candidates:
         yield from heapq.merge(in_memory, self.iter_archived(), key=_get_id)
 
     def _may_match(self, entry: IndexEntry) -> bool:
+        if self._batched not in (None, bool(entry.batch)):
+            return False
         if (self._tenant and entry.tenant != self._tenant) or self._is_named not in (None, bool(entry.name)):
             return False
         if self._has_name and not self._has_name(entry.name or ""):

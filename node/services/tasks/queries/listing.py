@@ -77,6 +77,7 @@ BEST_ARCHIVED_VALUES = {"next": None, "-next": None, "-progress": 1.0}
 _States = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))*$".format("|".join(TASK_STATES)))])]
 _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
 _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
+_Batched = Annotated[bool | None, Param("`false`: only tasks that are in no batch. `true`: only tasks of batches.")]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
@@ -183,17 +184,22 @@ class TaskLists:
     )
     async def list_tasks(
         self, request: web.Request, selection: QueryFilter, *,
-        sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
+        batched: _Batched = None, sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
     ) -> web.Response:  # fmt: skip
         """List one page of the tasks that match. They are sorted by id, or by `sort`; a leading `-` reverses it."""
         if sort is not None and sort not in SORT_ORDERS:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
         with cancel_on_disconnect(request):
             if sort is None:
-                page = await self.fetch_page(selection, limit=limit, cursor=cursor)
+                page = await self.fetch_page(selection, limit=limit, cursor=cursor, batched=batched)
             else:
-                page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
+                page = await self._fetch_sorted_page(
+                    selection, sort, limit=limit, cursor=cursor or "0", batched=batched
+                )
 
+        if batched is not None:
+            # A node of 3.4.0 ignores the filter. Its rows are dropped only now, so that the cursor skips no task.
+            page.items = [task for task in page.items if bool(task.batch) == batched]
         for task in page.items:
             add_endpoints(task)
         await add_site_summaries(page.items, self._rpc.call_local)
@@ -218,25 +224,29 @@ class TaskLists:
         has_older = any(part.has_older for answer in answers for part in answer)
         return FailureSummary(groups=groups, more=bool(missing) or has_older)
 
-    async def fetch_page(self, selection: TaskSelector, *, limit: int, cursor: str | None = None) -> TaskPage:
+    async def fetch_page(
+        self, selection: TaskSelector, *, limit: int, cursor: str | None = None, batched: bool | None = None
+    ) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
         after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
             raise _build_cursor_error()
-        call = ListTasks(slots=[], limit=limit, after=after, **selection._asdict())
+        call = ListTasks(slots=[], limit=limit, after=after, batched=batched, **selection._asdict())
         answers, missing = await self.search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
-        self, selection: TaskSelector, sort: str, *, limit: int, cursor: str = "0"
+        self, selection: TaskSelector, sort: str, *, limit: int, cursor: str, batched: bool | None
     ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         start = parse_offset(cursor)
         end = start + limit
         # Which tasks are on a later page is known only when all nodes have answered. They are described afterwards.
-        call = ListSortedTasks(slots=[], limit=end, sort=sort, keys_only=start > 0, **selection._asdict())
+        call = ListSortedTasks(
+            slots=[], limit=end, sort=sort, keys_only=start > 0, batched=batched, **selection._asdict()
+        )
         answers, missing = await self.search_mesh(call)
         tasks = {task.id: task for answer in answers for task in answer.tasks}
         keys = _list_sort_keys(tasks.values(), sort) + [key for answer in answers for key in answer.keys]
