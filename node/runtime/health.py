@@ -306,6 +306,8 @@ class NodeHealth:
         registry.list_versions()  # imports all plugins now; later that would hold up the first answers
         self._began = read_boottime()
         self.synced = False
+        self.synced_at = math.inf
+        """When `synced` became true, by `read_boottime`. By then this node has met the members that were running."""
         self._is_behind = True
         self.outdated_nodes: list[str] = []
         """Names of the members that run the previous version, or may return with it."""
@@ -474,6 +476,8 @@ class NodeHealth:
         now = read_boottime()
         if not self.synced:
             self.synced = self._has_synced_with_peers(now - self._began)
+            if self.synced:
+                self.synced_at = now
         if self._is_behind:
             self._is_behind = not self._has_caught_up(now - self._began)
         self._track_upgrade(now)

@@ -25,9 +25,9 @@ from collect_node.schema.cluster import (
     TaskLag,
 )
 from gossip.identity import NodeId
-from gossip.member import MemberState
+from gossip.member import Member, MemberState
 from node.calls import Call, ListConcerns, ListLaggingTasks, handles
-from node.clock import read_wall_ms
+from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
@@ -116,6 +116,7 @@ class ClusterOverview:
         totals = {
             "cpu": self._host.measure_cpu_seconds(),
             "tasks_per_s": counters.runs.total(),
+            "failed_per_s": sum(number for (_, state), number in counters.runs.items() if state == "failed"),
             "records_per_s": counters.records["written"].total(),
             "written_per_s": self.core.executor.written,
         }
@@ -225,7 +226,16 @@ class ClusterOverview:
             draining=is_draining,
             roles=list(roles),
             drain=drain,
+            since=self._format_state_time(member),
         )
+
+    def _format_state_time(self, member: Member) -> str | None:
+        """Return when a member got its state, to the second. None if it was already alive when this node started."""
+        is_live_peer = member.state is MemberState.ALIVE and member.id != self.core.me
+        if is_live_peer and member.since <= self._host.health.synced_at:
+            return None
+        seconds = read_wall_ms() / 1000 - (read_boottime() - member.since)
+        return format_timestamp(int(seconds) * 1000)
 
     def find_node(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
         """Find the member with this id, unique id prefix or name. `also`: departed members that a name may also match.

@@ -31,6 +31,7 @@ class CounterSample(NamedTuple):
 
     at: float
     runs: Counter[str]
+    failed_runs: Counter[str]
     records: Counter[str]
 
 
@@ -57,7 +58,8 @@ class TenantView:
     def _take_sample(self) -> CounterSample:
         counters = self._host.run_counters
         runs = sum_pairs((tenant, number) for (tenant, _), number in counters.runs.items())
-        return CounterSample(read_boottime(), runs, counters.records["written"].copy())
+        failed = Counter({tenant: number for (tenant, state), number in counters.runs.items() if state == "failed"})
+        return CounterSample(read_boottime(), runs, failed, counters.records["written"].copy())
 
     def record_sample(self) -> None:
         """Extend the history. Call it every `HISTORY_STEP` seconds."""
@@ -66,6 +68,7 @@ class TenantView:
     def forget_tenant(self, tenant: str) -> None:
         for sample in self._samples:
             sample.runs.pop(tenant, None)
+            sample.failed_runs.pop(tenant, None)
             sample.records.pop(tenant, None)
 
     @handles
@@ -129,5 +132,6 @@ def _compute_rates(tenant: str, before: CounterSample, after: CounterSample) -> 
     seconds = max(after.at - before.at, 0.001)
     return {
         "tasks_per_s": round((after.runs[tenant] - before.runs[tenant]) / seconds, 1),
+        "failed_per_s": round((after.failed_runs[tenant] - before.failed_runs[tenant]) / seconds, 1),
         "records_per_s": round((after.records[tenant] - before.records[tenant]) / seconds, 1),
     }

@@ -129,7 +129,7 @@ async def test_a_tenant_sees_its_own_part_of_everything(node: RunningNode, both:
 async def test_numbers_are_those_of_the_own_tenant(node: RunningNode, owner: AsyncClient) -> None:
     async with AsyncClient([node.url], await create_tenant(owner, "idle")) as idle:
         seen = await idle.get_cluster()
-    assert (seen.tasks, seen.nodes[0].load) == ({}, {"tasks_per_s": 0, "records_per_s": 0})
+    assert (seen.tasks, seen.nodes[0].load) == ({}, {"tasks_per_s": 0, "failed_per_s": 0, "records_per_s": 0})
 
 
 @pytest.mark.parametrize("scope", ["node", "cluster"])
