@@ -11,7 +11,7 @@ from collect_node import AsyncClient
 from collect_node.schema.batches import BatchStatus
 from node.app import NodeApp
 from node.core.protocol.jobs import Job
-from tests.support.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 SPEC = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}
 
@@ -38,6 +38,22 @@ def archive_everything(app: NodeApp) -> None:
         compactor.compact_slot(slot)
     compactor.commit_staged_rows()
     assert not any(ledger.submissions for ledger in app.core.replicator.ledgers.values())
+
+
+async def archive_tasks(app: NodeApp, count: int) -> None:
+    """Compact all slots, until the archive has so many tasks."""
+    compactor = app.driver.compactor
+    compactor.policy = compactor.policy._replace(settled=-1.0)
+
+    def is_archived() -> bool:
+        for slot, ledger in list(app.core.replicator.ledgers.items()):
+            if not ledger.unresolved:
+                compactor.compact_slot(slot)
+        compactor.commit_staged_rows()
+        return sum(sums.total() for sums in compactor.submissions.archive.counts.values()) == count
+
+    await wait_until(is_archived, f"{count} archived tasks")
+    await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
 
 
 def hold_back_jobs(apps: list[NodeApp], monkeypatch: pytest.MonkeyPatch) -> asyncio.Future[None]:

@@ -19,29 +19,13 @@ from node.services.verify.archives import RepairRow
 from sharding.ids import parse_task_id
 from sharding.slots import digest_to_slot, hash_name
 from state.storage.archive_index import RowSearch
-from tests.integration.batches import SPEC, encode_lines, finish, make_failing
+from tests.integration.batches import SPEC, archive_tasks, encode_lines, finish, make_failing
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.scenarios import mesh
 from tests.support.node_apps import start_mesh
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
-
-
-async def archive_tasks(app: NodeApp, count: int) -> None:
-    """Compact all slots, until the archive has so many tasks."""
-    compactor = app.driver.compactor
-    compactor.policy = compactor.policy._replace(settled=-1.0)
-
-    def is_archived() -> bool:
-        for slot, ledger in list(app.core.replicator.ledgers.items()):
-            if not ledger.unresolved:
-                compactor.compact_slot(slot)
-        compactor.commit_staged_rows()
-        return sum(sums.total() for sums in compactor.submissions.archive.counts.values()) == count
-
-    await wait_until(is_archived, f"{count} archived tasks")
-    await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
 
 
 async def expire_history(app: NodeApp, *, retention: float) -> None:

@@ -36,3 +36,9 @@ async def test_the_rings_of_all_nodes_are_added_up_also_after_a_restart(tmp_path
             assert (await ThroughputService(first_node).build_history(span, HOUR + 12)).regions["local"]["records"][
                 -3:
             ] == last
+
+
+def test_a_step_that_an_older_version_has_begun_gets_the_new_series() -> None:
+    ring = RingBuffer(step=5, length=2, sums={0: [1, 1]})
+    ring.add(0, [1, 2, 3])
+    assert ring.sums == {0: [2, 3, 3]}
