@@ -5,6 +5,7 @@ import enum
 import math
 import re
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,6 +38,13 @@ RANK = {MemberState.ALIVE: 0, MemberState.SUSPECT: 1, MemberState.DEAD: 2, Membe
 LIVE = frozenset({MemberState.ALIVE, MemberState.SUSPECT})
 
 
+class ColourClaim(NamedTuple):
+    """The colour that a node has picked for itself, and when, in Unix seconds. The earlier of two claims wins."""
+
+    number: int
+    picked_at: int
+
+
 class Meta(msgspec.Struct, frozen=True):
     """The metadata that a node announces about itself. Encoded, it has at most `META_BYTES`.
 
@@ -56,6 +64,7 @@ class Meta(msgspec.Struct, frozen=True):
         busy: Whether its event loop has been late recently, so that it should not get the slots of a slow node.
         overloaded: Whether its event loop is so late that submits are throttled.
         behind: Whether it has yet to catch up after its start, so that it should not coordinate any shared rate limit.
+        colour: Its colour in dashboards. Unset, and not sent, if it has not picked one or its version cannot do that.
 
     """
 
@@ -77,6 +86,7 @@ class Meta(msgspec.Struct, frozen=True):
     busy: bool = False
     overloaded: bool = False
     behind: bool = False
+    colour: ColourClaim | msgspec.UnsetType = msgspec.UNSET
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -127,7 +137,8 @@ def encode_meta(meta: Meta) -> bytes:
     encoded = msgspec.msgpack.encode(meta)
     if len(encoded) <= META_BYTES:
         return encoded
-    field = max(meta.__struct_fields__, key=lambda name: len(msgspec.msgpack.encode(getattr(meta, name))))
+    sent = msgspec.msgpack.decode(encoded)
+    field = max(sent, key=lambda name: len(msgspec.msgpack.encode(sent[name])))
     value = repr(getattr(meta, field))
     raise MetaTooLarge(
         f"the node's meta takes {len(encoded)} bytes, {META_BYTES} are allowed; "

@@ -36,6 +36,7 @@ from node.execution.host.secrets import Secrets
 from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
 from node.logs import get_logger
 from node.problems import build_refusal
+from node.runtime.colours import OwnColour
 from node.runtime.driver import CoreDriver
 from node.security.roster import RosterEntry
 from node.security.secret_catalog import SecretCatalog
@@ -316,6 +317,7 @@ class NodeHealth:
         self.keeps_slots = False
         """Whether giving up the slots would be no cure for a slow loop, so that only a long hang is a reason for it."""
         self.throttle = SubmitThrottle()
+        self._colour = OwnColour(self._core.me, data.path, is_new_node=data.is_new)
         self._fitness = FitnessTracker()
         self._lag_meter = LoopLagMeter(CHECK_INTERVAL)
 
@@ -456,6 +458,7 @@ class NodeHealth:
             busy=self._lag_meter.is_busy,
             overloaded=self._lag_meter.is_overloaded,
             behind=self._is_behind,
+            colour=self._colour.claim,
         )
 
     @property
@@ -478,6 +481,8 @@ class NodeHealth:
             self.synced = self._has_synced_with_peers(now - self._began)
             if self.synced:
                 self.synced_at = now
+        if self.synced:
+            self._colour.update_claim(self._core.ownership.members)
         if self._is_behind:
             self._is_behind = not self._has_caught_up(now - self._began)
         self._track_upgrade(now)

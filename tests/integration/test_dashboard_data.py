@@ -2,17 +2,20 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TypeVar
 
 import pytest
 
 from collect_node import AsyncClient
-from collect_node.schema.cluster import History
+from collect_node.schema.cluster import NODE_COLOURS, History
+from node.app import NodeApp
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from node.services.tasks.queries.listing import SORT_ORDERS
 from tests.integration.batches import SPEC, archive_tasks, encode_lines, finish, make_failing
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.node_apps import start_mesh
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -82,3 +85,35 @@ async def test_a_node_shows_its_failures_and_when_another_has_died(tmp_path: Pat
         (since,) = (node.since for node in cluster.nodes if node.state == "dead")
         assert since is not None
         assert since >= stopped_at
+
+
+async def read_colours(apps: list[NodeApp]) -> dict[str, int | None]:
+    """Wait until all these nodes report the same distinct colours, and return them by the name of the node."""
+
+    async def ask_each_node() -> list[dict[str, int | None]]:
+        views = []
+        for app in apps:
+            async with AsyncClient(app.url) as client:
+                views.append({node.name: node.colour for node in (await client.get_cluster()).nodes})
+        return views
+
+    def is_settled(views: list[dict[str, int | None]]) -> bool:
+        return all(view == views[0] and len(set(view.values())) == len(view) for view in views)
+
+    await wait_until_ready(*apps)
+    return (await read_until(ask_each_node, is_settled))[0]
+
+
+async def test_nodes_keep_their_distinct_colours_when_others_come_and_go(tmp_path: Path) -> None:
+    async with start_mesh(tmp_path, 3) as (first, second, third), AsyncExitStack() as stack:
+        before = await read_colours([first, second, third])
+        assert set(before.values()) <= set(range(NODE_COLOURS))
+
+        await second.stop()
+        newcomer = NodeApp(make_local_config(tmp_path, "newcomer"), join=get_join_token(first))
+        restarted = NodeApp(second.config)
+        for app in (newcomer, restarted):
+            await app.start()
+            stack.push_async_callback(app.stop, leave=False)
+        after = await read_colours([first, restarted, third, newcomer])
+        assert after == {**before, "newcomer": after["newcomer"]}

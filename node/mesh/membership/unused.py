@@ -31,6 +31,7 @@ MESH_FILES = (
     "alerts",
     "audit",
     "audit.heads",
+    "colour",
     "conflicts",
     "drain",
     "join_tokens",

@@ -30,6 +30,7 @@ from node.calls import Call, ListConcerns, ListLaggingTasks, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.problems import build_not_found, build_refusal
+from node.runtime.colours import assign_colours
 from node.service import ServiceHost
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern
 from node.services.cluster.regions import RegionView
@@ -162,6 +163,7 @@ class ClusterOverview:
         slot_counts = self._count_stewarded_slots()
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]
+        self._add_colours(nodes)
         health = self.report.assess_health(answers)
         has_stewards = None not in slot_counts or self._has_all_stewards()
 
@@ -190,7 +192,14 @@ class ClusterOverview:
         return all(None not in self.core.list_region_stewards(region) for region in regions)
 
     def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
-        return self._build_node(node, answer, self._count_stewarded_slots())
+        described = self._build_node(node, answer, self._count_stewarded_slots())
+        self._add_colours([described])
+        return described
+
+    def _add_colours(self, nodes: Iterable[Node]) -> None:
+        colours = assign_colours(self.core.ownership.members)
+        for node in nodes:
+            node.colour = colours.get(NodeId(node.id))
 
     def _count_stewarded_slots(self) -> Counter[NodeId | None]:
         """Count the slots that each node stewards, in all regions. The key None counts slots without a steward."""
