@@ -109,7 +109,7 @@ def _record_task_event(log: EventLog, data: Mapping[str, Any], at: float) -> Eve
         recovered = log._replace(entries=entries, failing=log.failing - {task})
         return recovered.add_entries([Entry(at, "good", f"{name} succeeded again.", task=task)])
 
-    if state not in _OUTCOMES or (state == "retrying" and not name):
+    if state not in _OUTCOMES:
         return log
     subject = f"{state} {task if name else data.get('batch', '')}"
     repeats = log.count_repeats(subject) + count
@@ -139,6 +139,9 @@ def _describe_outcome(data: Mapping[str, Any], words: str, repeats: int) -> str:
         return f"{sentence}: {error}" if error else f"{sentence}."
 
     tasks = format_count(repeats, "task") + (f" of {data['batch']}" if data.get("batch") else "")
+    if data["state"] == "retrying":  # one task may have failed several times
+        tasks = format_count(repeats, "attempt") + (f" in {data['batch']}" if data.get("batch") else " of tasks")
+        words = "failed and will be repeated"
     if not error:
         return f"{tasks} {words}."
     return f"{tasks} {words}{'; the last' if repeats > 1 else ''}: {name_hosts(error, [data.get('host', '')])}"

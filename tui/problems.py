@@ -5,10 +5,10 @@ from typing import Literal, NamedTuple
 
 from collect_node.plugin.faults import name_host, put_reason_first, split_remedy
 from collect_node.plurals import format_count
-from collect_node.region_status import list_unreachable_regions
+from collect_node.region_status import describe_takeover, list_unreachable_regions
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.batches import BatchStatus
-from collect_node.schema.cluster import CONFLICTS, Concern, MeshOverview, Node
+from collect_node.schema.cluster import CONFLICTS, Concern, MeshOverview, Node, Region
 from collect_node.schema.tasks import Task
 from tui.formats import format_size, join_names, parse_time
 from tui.members import find_heirs, is_disk_low
@@ -77,17 +77,22 @@ def _list_mesh_problems(snapshot: Snapshot, cluster: MeshOverview) -> Iterator[P
     concerns = cluster.health.concerns if cluster.health else []
     scanned = {f"alert {problem.id}" for problem in cluster.problems}
     nodes = {f"dead {node.id}": node for node in cluster.nodes}
-    for concern in concerns:
+    by_id = {concern.id: concern for concern in concerns}
+    for region in list_unreachable_regions(cluster):
+        yield _describe_region(region, by_id.pop(f"region {region.name}", None))
+
+    for concern in by_id.values():
         if concern.id in nodes:
             yield _describe_dead_node(concern, nodes[concern.id], snapshot)
+        elif concern.code == CONFLICTS:
+            yield _describe_concern(concern)._replace(
+                title=f"{format_count(cluster.conflict_count, 'change')} lost in a merge",
+                detail="Both sides of a cut changed the same thing.",
+                remedy="see :conflicts; repeat what you still want",
+                link=Link(page=Page("conflicts")),
+            )
         elif concern.id not in scanned:
             yield _describe_concern(concern)
-
-    # A tenant is not told the concerns of the mesh.
-    for region in list_unreachable_regions(cluster):
-        if all(concern.id != f"region {region.name}" for concern in concerns):
-            since = parse_time(region.since) if region.since else None
-            yield Problem("bad", f"Region {region.name} is unreachable", "It is down or cut off.", since=since)
 
     for node in filter(is_disk_low, cluster.nodes):
         free, total = (format_size(node.load[name]) for name in ("disk_free", "disk_total"))
@@ -96,15 +101,25 @@ def _list_mesh_problems(snapshot: Snapshot, cluster: MeshOverview) -> Iterator[P
         yield Problem("warn", title, f"{free} of {total} are free.", remedy, link=Link("node", node.id))
 
 
+def _describe_region(region: Region, concern: Concern | None) -> Problem:
+    """Describe an unreachable region. A tenant is not told the `concern`, and cannot repair anything."""
+    cause = concern.what.partition(": ")[2] if concern else "it is down or cut off"
+    remedy = ""
+    if concern is not None:  # the rest of its remedy is for a permanent loss
+        remedy = f"{split_remedy(concern.remedy, None)[0]}; do not remove its nodes"
+    return Problem(
+        "bad",
+        f"Region {region.name} is unreachable",
+        _capitalize(f"{cause}; {describe_takeover(region)}."),
+        remedy,
+        parse_time(region.since) if region.since else None,
+        Link("nodes"),
+    )
+
+
 def _describe_concern(concern: Concern) -> Problem:
     since = parse_time(concern.since) if concern.since else None
     problem = Problem("bad" if concern.failing else "warn", "", _capitalize(concern.effect), concern.remedy, since)
-    if concern.id.startswith("region "):
-        return problem._replace(tone="bad", title=f"{_capitalize(concern.id)} is unreachable", link=Link("nodes"))
-    if concern.code == CONFLICTS:
-        remedy = "see them with :conflicts, and make again those that you still want"
-        return problem._replace(title=_capitalize(concern.what), remedy=remedy, link=Link(page=Page("conflicts")))
-
     if concern.effect or concern.remedy:
         return problem._replace(title=_capitalize(concern.what))
     what, remedy = split_remedy(concern.what, None)  # the warning of a service is one text
@@ -204,7 +219,7 @@ def list_batch_problems(batch: BatchStatus, *, lists_failures: bool = True) -> I
 
     if batch.rejections:
         title = f"{batch.name} has rejected {format_count(sum(each.rows for each in batch.rejections), 'row')}"
-        remedy = f"collect task retry --dead-letters --batch {batch.name}"
+        remedy = f"`collect task retry --dead-letters --batch {batch.name}`"
         yield Problem("warn", title, batch.rejections[0].summary, remedy, link=link)
 
     if batch.warnings:

@@ -79,6 +79,8 @@ def describe_next_run(task: Task, now: float) -> str:
 
 def explain_state(task: Task) -> str:
     """Return the reason for the task's state, or else the error of its run. An error names its host."""
+    if task.status == "healthy" and task.reason_code == "last-run":  # the status says the same
+        return ""
     if task.reason:
         return name_host(task.reason, task.reason_fault)
     if task.run and task.run.error:

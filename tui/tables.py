@@ -126,7 +126,7 @@ def build_limit_table(uses: Iterable[ResourceUse], tenant: str | None = None) ->
         name = _name_limit(use)
         cells = (
             render_plain(name),
-            render_bar(share, 10, "warn" if share >= FULL_SHARE else "idle") if use.limit else Text(),
+            render_bar(share, 8, "warn" if share >= FULL_SHARE else "idle") if use.limit else Text(),
             render_plain(_describe_use(use)),
             render_plain(format_number(waiting), "warn") if waiting else Text(),
         )

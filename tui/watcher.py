@@ -380,9 +380,11 @@ class MeshWatcher:
             self._update(events=events.record_event(self.snapshot.events, event, self._read_mesh_time()))
             return
 
-        # The overview would report a death too, but it waits a second for a node that hangs.
+        # The overview would report a death too, but it waits a second for a node that hangs. Only the overview can
+        # tell whether a node of another region is dead or cut off.
+        region = members.find_own_region(cluster)
         died = event.data.get("node") if event.data.get("state") == "dead" else None
-        if any(node.id == died and node.state != "dead" for node in cluster.nodes):
+        if any(node.id == died and node.state != "dead" and node.region == region for node in cluster.nodes):
             nodes = [
                 replace(node, state="dead", load={}, since=None) if node.id == died else node for node in cluster.nodes
             ]

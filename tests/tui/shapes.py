@@ -2,9 +2,10 @@
 
 from typing import Any
 
+from tui.view import Snapshot
+
 from collect_node.schema.cluster import Cluster, Node
 from collect_node.schema.tasks import RecordCounts, Run, Shard, Task
-from tui.view import Snapshot
 
 
 def make_node(name: str, **overrides: Any) -> Node:

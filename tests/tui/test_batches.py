@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tui.view import TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
 
 from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatus, BatchWarning
 from collect_node.schema.cluster import ResourceUse
@@ -13,7 +14,6 @@ from tests.support.live_batches import open_shop
 from tests.support.live_view import render_lines, render_small, type_keys
 from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
 from tui.keys import handle_key
-from tui.view import TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
 from tui.watcher import MeshWatcher
 
 IMPORT = TaskBatchRef("default", "import")

@@ -1,12 +1,12 @@
 """Every view fits the terminal, shows its data, and does not interpret markup or escape codes in that data."""
 
 import pytest
+from tui.view import ControlCommand, Snapshot, Tab, TextPage, UiState
 
 from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamDetail, TaskEndpoint
 from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui.keys import handle_key
-from tui.view import ControlCommand, Snapshot, Tab, TextPage, UiState
 
 LARGE_SNAPSHOT = make_snapshot(
     cluster=make_cluster(nodes=[make_node(f"n{i:02d}") for i in range(30)], warnings=["w1", "w2", "w3", "w4"]),

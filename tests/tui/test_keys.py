@@ -2,12 +2,12 @@
 
 import msgspec
 import pytest
+from tui.view import ControlCommand, Snapshot, TextPage, UiState
 
 from tests.support.live_view import SNAPSHOT, type_keys
 from tests.tui.shapes import make_shard, make_snapshot, make_task
 from tui.app import parse_keys
 from tui.keys import Quit, handle_key
-from tui.view import ControlCommand, Snapshot, TextPage, UiState
 
 
 def test_arrows_stay_inside_the_list() -> None:

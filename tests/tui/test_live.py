@@ -11,15 +11,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-
-from collect_node import AsyncClient
-from node.service import Service
-from node.services.catalog import SERVICES
-from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.node.services.tenants.conftest import create_tenant
-from tests.support.waiting import HANG_TIMEOUT
-from tui.keys import handle_key
-from tui.pages import MESH_PAGES, TASK_PAGES
 from tui.view import (
     ControlCommand,
     TextPage,
@@ -30,6 +21,15 @@ from tui.view import (
     build_task_rows,
     format_list_title,
 )
+
+from collect_node import AsyncClient
+from node.service import Service
+from node.services.catalog import SERVICES
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.tenants.conftest import create_tenant
+from tests.support.waiting import HANG_TIMEOUT
+from tui.keys import handle_key
+from tui.pages import MESH_PAGES, TASK_PAGES
 from tui.watcher import MeshWatcher
 
 ENVIRON = {name: os.environ[name] for name in ("PATH", "XDG_STATE_HOME")} | {"COLUMNS": "150"}

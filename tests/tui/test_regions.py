@@ -1,13 +1,13 @@
 """Unreachable regions and conflicts on a narrow screen. tests/page/test_regions.py shows them on real nodes."""
 
 import pytest
+from tui.view import Snapshot, UiState
 
 from collect_node.region_status import format_conflict
 from collect_node.schema.cluster import Conflict, ConflictChange, Region
 from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_snapshot
 from tui import view
-from tui.view import Snapshot, UiState
 
 AT = "2026-01-01T10:20:30.456Z"
 

@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from tui.view import Snapshot, Tab, TextPage, UiState
 
 from collect_node import AsyncClient
 from collect_node.plugin.faults import Fault
@@ -18,7 +19,6 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
-from tui.view import Snapshot, Tab, TextPage, UiState
 from tui.watcher import MeshWatcher
 
 LOAD = {"cpu": 0.5, "running": 2, "disk_free": 3 * 2**29, "disk_total": 2**36, "failed_jobs": 7}

@@ -85,7 +85,13 @@ def test_the_verdict_the_rates_and_the_age_always_remain(state: str, size: tuple
 @pytest.mark.parametrize("size", [(80, 24), (160, 48)])
 def test_a_dead_node_is_shown_with_its_heirs_and_the_remedy(size: tuple[int, int]) -> None:
     text = read_screen(DEAD_NODE, size)
-    for part in ("2 of 3 nodes up", "oslo is dead", "berlin and lisbon have taken over its", "start it again", "min ago"):
+    for part in (
+        "2 of 3 nodes up",
+        "oslo is dead",
+        "berlin and lisbon have taken over its",
+        "start it again",
+        "min ago",
+    ):
         assert part in text
     assert re.search(r"▀+ ▀+ ▘+", text)
     assert re.search(r"berlin \+\d+.* lisbon \+\d+", text)

@@ -1,11 +1,11 @@
 """Snapshots as rows."""
 
 import pytest
+from tui.view import Snapshot, UiState
 
 from collect_node.schema.cluster import Concern, DataVerdict, MeshHealth
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
 from tui import view
-from tui.view import Snapshot, UiState
 
 
 def test_header_tells_health_rates_and_age() -> None:

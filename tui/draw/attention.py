@@ -13,6 +13,8 @@ from tui.formats import format_clock_time
 from tui.problems import Problem
 
 MAX_REMEDY_LINES = 3
+_GLUE = "\ue000"
+"""Stands for a space at which no line may break. It is a character for private use, so no text has it."""
 _EVENT_SYMBOLS = SYMBOLS | {"good": "✓"}
 
 
@@ -89,8 +91,24 @@ def _render_heading(problem: Problem) -> Text:
 
 
 def _draw_remedy(problem: Problem, width: int, height: int) -> Lines:
-    remedy = render_plain(f"→ {problem.remedy}" if problem.remedy else "", "accent")
-    return [Text.assemble("  ", line) for line in wrap(remedy, width - 2, height, indent="  ")]
+    """Draw a remedy. Its commands are bold, and each stays on one line if it can, so that it can be copied."""
+    if not problem.remedy:
+        return []
+
+    remedy = render_plain("→ ", "accent")
+    for index, part in enumerate(problem.remedy.split("`")):
+        is_command = index % 2 == 1
+        text = render_plain(part, "accent")
+        if is_command:
+            text.stylize("strong")
+            if text.cell_len <= width - 4:
+                text.plain = text.plain.replace(" ", _GLUE)
+        remedy.append_text(text)
+
+    lines = wrap(remedy, width - 2, height, indent="  ")
+    for line in lines:
+        line.plain = line.plain.replace(_GLUE, " ")
+    return [Text.assemble("  ", line) for line in lines]
 
 
 def draw_worst_problem(scene: Scene, width: int) -> Lines:

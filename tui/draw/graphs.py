@@ -185,7 +185,7 @@ def _draw_column(stack: Stack | None, top: float, height: int) -> list[tuple[str
             cells[level] = (BLOCKS[fills.count(lower)], f"fill.{lower}.{upper}")
 
     if stack.missing:
-        first = min(height - 1, round(len(eighths) / 8))
+        first = min(height - 1, max(len(eighths) // 8, 1 if eighths else 0))
         for level in range(first, max(first + 1, round(stack.total / top * height))):
             cells[level] = (HATCH, "quiet")
     return cells

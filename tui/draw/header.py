@@ -18,6 +18,12 @@ from tui.keys import find_tab, list_tabs
 from tui.snapshot import Snapshot
 
 _VERDICT_TONES = {"good": "good", "idle": "quiet", "paused": "held", "warning": "warn", "failed": "bad"}
+_VERDICT_TEXTS = {
+    "No problems": "Tasks are well",
+    "All good": "Data is complete and fresh",
+    "Checking": "Checking tasks",
+}
+"""These labels would seem to be about the mesh too, because they stand beside its verdict."""
 _BRAND = Text.assemble((" collect ", "brand"))
 
 
@@ -77,8 +83,9 @@ def judge_data(cluster: MeshOverview) -> list[Badge]:
     # The verdict on the data mentions regions and conflicts if it has nothing else to say. They have their own badges.
     is_about_tasks = verdict is not None and (verdict.tone != "warning" or any(each.tasks for each in verdict.checks))
     if verdict is not None and (is_about_tasks or cluster.tasks.get("partial")):
-        text = verdict.headline if verdict.label == "Check your data" else verdict.label
-        badges.append(Badge(_VERDICT_TONES[verdict.tone], text, short=verdict.label))
+        label = _VERDICT_TEXTS.get(verdict.label, verdict.label)
+        text = verdict.headline if label == "Check your data" else label
+        badges.append(Badge(_VERDICT_TONES[verdict.tone], text, short=label))
     if cluster.conflict_count:
         text = f"{format_count(cluster.conflict_count, 'change')} lost in a merge"
         badges.append(Badge("warn", text, short=format_count(cluster.conflict_count, "conflict")))

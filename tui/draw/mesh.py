@@ -301,7 +301,7 @@ def _draw_takeover(scene: Scene, region: Region) -> Lines:
     if not region.takeover_in_s:
         return [render_plain("tasks taken over", "warn"), Text()]
 
-    left = max(1.0, region.takeover_in_s - (scene.snapshot.measure_age("overview", scene.now) or 0.0))
+    left = max(1, round(region.takeover_in_s))
     passed = max(0.0, scene.mesh_time - parse_time(region.since))
     countdown = Text.assemble(("takeover in ", "quiet"), (format_duration(left), "warn"))
     return [countdown, render_bar(passed / (passed + left), LINK_WIDTH - 6, "warn")]

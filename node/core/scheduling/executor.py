@@ -142,7 +142,7 @@ class Executor:
         self.permits = permits or RunPermits(math.inf)
         self.failing_endpoints = FailingEndpoints()
         self.written = 0
-        """Records that the jobs of this node have written. It is only shown, and decides nothing."""
+        """Records that the jobs of this node have passed to their sinks. It is only shown, and decides nothing."""
 
         self._steward_of = steward_of
         self._failures_by_minute: Counter[int] = Counter()
@@ -350,9 +350,12 @@ class Executor:
         if report.fault or stream_plans or self.failing_endpoints:
             self._record_endpoints(lease, report, now)
 
-        if report.counts.written > lease.written:
-            self.written += report.counts.written - lease.written
-            lease.written = report.counts.written
+        # A job commits only every ten seconds. Without the rows that wait for that, its rate would often be zero.
+        counts = report.counts
+        written = max(counts.written, counts.read - counts.skipped - counts.dead if report.state == "progress" else 0)
+        if written > lease.written:
+            self.written += written - lease.written
+            lease.written = written
         for stream in stream_plans:
             if stream.copied:
                 self.written += stream.copied.written

@@ -99,6 +99,16 @@ def test_each_written_row_is_counted_once() -> None:
     assert executor.written == 227
 
 
+def test_rows_count_before_their_commit_and_not_again_with_it() -> None:
+    bench = ExecutorHarness()
+    job = bench.make_job(kind="shard")
+    bench.executor.accept_jobs(OLD, [job], 0.0)
+    for written in (0, 7):
+        counts = JobCounts(read=10, skipped=2, dead=1, written=written)
+        bench.executor.handle_report(ProgressReport(key=job.key, token=job.token, counts=counts), 0.0)
+        assert bench.executor.written == 7
+
+
 def test_a_job_continues_under_the_newer_steward_that_leases_it_again() -> None:
     bench = ExecutorHarness()
     job = bench.make_job("t")
