@@ -83,7 +83,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
       There is no `eta_s` during an outage.
     - `records_per_s`: the rows that those tasks have written per second.
-    - `hosts`: the names of the nodes that run its tasks now.
+    - `hosts`: the names of the nodes that run its tasks now, or have recently done so. Empty once it has finished.
     - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
     - `outages`, `failures`, `rejections`, `warnings`: the most common causes first.
     """

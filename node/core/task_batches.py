@@ -62,6 +62,8 @@ class Tally(msgspec.Struct):
         failures: The failed tasks by cause. `rejections` and `warnings` are grouped in the same way.
         unread_rows: (submission, ended_ms) of archived submissions whose causes are not counted yet.
         awaited: The task batches that its waiting tasks name in `after_batch`.
+        recent_records: The rows that the tasks of `recent_ends` have written, by the same seconds. A node of 3.4.0
+            does not report them.
 
     """
 
@@ -79,6 +81,7 @@ class Tally(msgspec.Struct):
     warnings: dict[str, BatchWarning] = {}
     unread_rows: tuple[tuple[str, int], ...] = ()
     awaited: frozenset[str] = frozenset()
+    recent_records: dict[int, int] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -98,6 +101,7 @@ class Tally(msgspec.Struct):
         if is_recent:
             second = ended_ms // 1000
             self.recent_ends[second] = self.recent_ends.get(second, 0) + tasks
+            self.recent_records[second] = self.recent_records.get(second, 0) + records
 
     def add_failure(self, task: str, error: str, count: int = 1) -> None:
         _add_causes(self.failures, [BatchFailure(cause=_find_cause(error), tasks=count, example=task, summary=error)])
@@ -117,6 +121,8 @@ class Tally(msgspec.Struct):
             self.states[state] = self.states.get(state, 0) + count
         for second, count in other.recent_ends.items():
             self.recent_ends[second] = self.recent_ends.get(second, 0) + count
+        for second, count in other.recent_records.items():
+            self.recent_records[second] = self.recent_records.get(second, 0) + count
         _add_causes(self.failures, other.failures.values())
         _add_causes(self.rejections, other.rejections.values())
         _add_causes(self.warnings, other.warnings.values())
@@ -232,6 +238,7 @@ class TaskBatchReport(msgspec.Struct):
         has_jobs: Whether the node runs a job of the task batch, for any slot.
         newest_ms: When the newest submission in any slot that it stores was created.
         outages: The outages because of which it holds back tasks of the task batch.
+        had_jobs: Whether the node has run a job of the task batch within the `RATE_WINDOW`.
 
     """
 
@@ -243,6 +250,7 @@ class TaskBatchReport(msgspec.Struct):
     has_jobs: bool = False
     newest_ms: int = 0
     outages: list[BatchOutage] = []
+    had_jobs: bool = False
 
 
 class TaskBatchHeader(msgspec.Struct, frozen=True):
@@ -321,10 +329,15 @@ def merge_reports(
         state = "finished"
     elif open_states.keys() == {"paused"}:
         state = "paused"
-    elif complete and "running" not in open_states and not _measure_rate(tally, now_ms):
+    elif complete and "running" not in open_states and not _measure_rate(tally.recent_ends, tally.created_ms, now_ms):
         state = "pending"
 
-    rate = _measure_rate(tally, now_ms) if state == "running" else None
+    rate = _measure_rate(tally.recent_ends, tally.created_ms, now_ms) if state == "running" else None
+    records_per_s = None
+    knows_recent_records = all(report.tally.recent_records or not report.tally.recent_ends for report in reports)
+    if rate and knows_recent_records:
+        records_per_s = round(_measure_rate(tally.recent_records, tally.created_ms, now_ms), 2)
+
     waiting = sum(open_states.values())
     outages = merge_outages(outage for report in reports for outage in report.outages)
     tenant, name = key
@@ -337,6 +350,7 @@ def merge_reports(
         complete=complete,
         records=tally.records,
         rate=round(rate, 2) if rate else None,
+        records_per_s=records_per_s,
         eta_s=round(waiting / rate, 1) if rate and waiting and not outages else None,
         created_at=format_timestamp(tally.created_ms if tally.states else now_ms),
         finished_at=format_timestamp(max(tally.ended_ms, tally.created_ms)) if state == "finished" else None,
@@ -378,9 +392,9 @@ def _do_copies_agree(encoded_marks: tuple[bytes, ...], *, exactly: bool) -> bool
     return True
 
 
-def _measure_rate(tally: Tally, now_ms: int) -> float:
-    """Return the number of tasks that have ended per second, averaged over `RATE_WINDOW`."""
+def _measure_rate(counts: dict[int, int], created_ms: int, now_ms: int) -> float:
+    """Return the average of counts by Unix second over the `RATE_WINDOW`, or since `created_ms` if that is later."""
     first_second = now_ms // 1000 - RATE_WINDOW + 1
-    ended = sum(count for second, count in tally.recent_ends.items() if second >= first_second)
-    seconds = (now_ms - max(first_second * 1000, tally.created_ms)) / 1000
-    return ended / max(1.0, seconds)
+    total = sum(count for second, count in counts.items() if second >= first_second)
+    seconds = (now_ms - max(first_second * 1000, created_ms)) / 1000
+    return total / max(1.0, seconds)

@@ -418,10 +418,11 @@ class TaskBatchIndex:
         copies = self._core.copies
         unsafe = set(copies.list_unsafe_slots() if copies.draining or copies.stopping else ())
         with_jobs = self._core.executor.collect_batches(before_ms)
+        recent = self._core.executor.collect_recent_batches(self._core.now - RATE_WINDOW)
         for key in keys:
             if key not in self._tallies:
-                if key in with_jobs:
-                    into.append(TaskBatchReport(*key, Tally(), has_jobs=True))
+                if key in with_jobs or key in recent:
+                    into.append(TaskBatchReport(*key, Tally(), has_jobs=key in with_jobs, had_jobs=key in recent))
                 continue
             slots = self._select_slots(key, unsafe)
             is_whole = before_ms is None or all(tally.newest_ms <= before_ms for tally in self._tallies[key].values())
@@ -431,7 +432,7 @@ class TaskBatchIndex:
                 yield from self._fill_report(report, slots, before_ms)
                 if is_whole:
                     self._reports[key] = slots, report
-            into.append(msgspec.structs.replace(report, has_jobs=key in with_jobs))
+            into.append(msgspec.structs.replace(report, has_jobs=key in with_jobs, had_jobs=key in recent))
             yield
 
     def _select_slots(self, key: TaskBatchKey, unsafe: set[int]) -> dict[int, bool]:

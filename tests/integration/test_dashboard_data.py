@@ -117,3 +117,17 @@ async def test_nodes_keep_their_distinct_colours_when_others_come_and_go(tmp_pat
             stack.push_async_callback(app.stop, leave=False)
         after = await read_colours([first, restarted, third, newcomer])
         assert after == {**before, "newcomer": after["newcomer"]}
+
+
+async def test_a_batch_names_the_nodes_that_have_just_run_its_tasks(tmp_path: Path) -> None:
+    async with start_mesh(tmp_path, 2) as apps, AsyncClient(apps[0].url) as client:
+        await client.submit_bulk(encode_lines(*[SPEC] * 20), batch="many")
+        assert (await finish(client, "many")).hosts == []
+
+        for app in apps:
+            app.core.executor.set_paused(paused=True)
+        await client.submit_bulk(encode_lines(SPEC), batch="many")
+        status = await read_until(lambda: client.get_batch("many"), lambda seen: seen.complete and seen.rate)
+        assert status.hosts == [app.config.node.name for app in apps if app.core.executor.written]
+        assert status.rate is not None
+        assert status.records_per_s == pytest.approx(3 * status.rate, abs=0.02)

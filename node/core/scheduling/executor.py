@@ -20,7 +20,7 @@ all rules above hold for it too. In the same way, these jobs share their final r
 """
 
 import math
-from collections import Counter, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import NamedTuple
@@ -65,6 +65,8 @@ This bounds the traffic of an idle mesh.
 """
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
+MAX_RECENT_BATCHES = 1000
+"""The number of task batches for which a node remembers when it last ran one of their jobs."""
 FAILURE_WINDOW_MINUTES = 60
 FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
 
@@ -146,6 +148,8 @@ class Executor:
 
         self._steward_of = steward_of
         self._failures_by_minute: Counter[int] = Counter()
+        self._batch_reported_at: OrderedDict[tuple[str, str], float] = OrderedDict()
+        """When a job of each task batch has last reported here, oldest first. It is only shown, and decides nothing."""
         self._leases: dict[JobKey, _JobLease] = {}
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
         self._bundles: dict[JobBundle, _BundleLease] = {}
@@ -184,6 +188,19 @@ class Executor:
             for job in self._list_jobs()
             if job.batch is not None and (before_ms is None or job.batch.created_ms <= before_ms)
         }
+
+    def collect_recent_batches(self, since: float) -> set[tuple[str, str]]:
+        """Return (tenant, name) of each task batch of which a job has reported here after the time `since`."""
+        return {key for key, reported_at in self._batch_reported_at.items() if reported_at > since}
+
+    def _record_batch(self, job: Job, now: float) -> None:
+        if job.batch is None:
+            return
+        key = job.tenant, job.batch.name
+        self._batch_reported_at[key] = now
+        self._batch_reported_at.move_to_end(key)
+        if len(self._batch_reported_at) > MAX_RECENT_BATCHES:
+            self._batch_reported_at.popitem(last=False)
 
     def _list_jobs(self) -> list[Job]:
         """List the jobs that have not ended. The first job of a bundle stands for the whole bundle."""
@@ -345,6 +362,7 @@ class Executor:
             return
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)
+        self._record_batch(lease.job, now)
         report = lease.filter_position(report)
         stream_plans = report.stream_plans if report.state == "planned" else ()
         if report.fault or stream_plans or self.failing_endpoints:
@@ -394,6 +412,7 @@ class Executor:
         If that steward is this node, the successes are returned instead, and the caller must record them at once.
         """
         bundle = report.bundle
+        self._record_batch(bundle.first, now)
         successes = []
         jobs, owner, started = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
         if self.failing_endpoints and report.done:  # one job stands for all, to keep small tasks cheap

@@ -83,6 +83,7 @@ def test_a_reading_opens_no_bulk_task_and_no_unchanged_submission(
     status = read_status(alone, index)
     assert (status.tasks["succeeded"], status.tasks["running"], status.records) == (4, len(alone.jobs), 8)
     assert status.rate == pytest.approx(1.0, abs=0.1)
+    assert status.records_per_s == pytest.approx(2.0, abs=0.2)
     assert status.eta_s == pytest.approx(4996, rel=0.1)
     assert opened == []
 

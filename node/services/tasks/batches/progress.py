@@ -190,7 +190,19 @@ class TaskBatchReads:
             for report in answer:
                 reports[report.tenant, report.name][node] = report
 
-        return [_build_reading(key, by_node, has_enough_answers=has_enough_answers) for key, by_node in reports.items()]
+        readings = []
+        for key, by_node in reports.items():
+            reading = _build_reading(key, by_node, has_enough_answers=has_enough_answers)
+            if reading.status is not None and reading.status.state != "finished":
+                reading.status.hosts = self._list_hosts(by_node)
+            readings.append(reading)
+        return readings
+
+    def _list_hosts(self, by_node: dict[NodeId, TaskBatchReport]) -> list[str]:
+        """Name the nodes that run jobs of a batch, or have recently done so."""
+        members = self._core.ownership.members
+        nodes = (node for node, report in by_node.items() if report.has_jobs or report.had_jobs)
+        return sorted(members[node].meta.name for node in nodes if node in members)
 
     async def ask_all_nodes(
         self, call: Call[list[T]], nodes: Sequence[NodeId] | None = None
