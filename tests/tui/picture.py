@@ -1,4 +1,4 @@
-"""Takes the pictures of `collect top` on real nodes, and records their states for the tests. `make pictures` runs it."""
+"""Takes the pictures of `collect top` on real nodes, and records their states. `make pictures` runs it."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ from tui.watcher import MeshWatcher
 COLUMNS = 140
 LINES = 40
 NODES = ("berlin", "lisbon", "oslo")
-BUSY_SECONDS = 100
+BUSY_SECONDS = 130
 """How long the mesh works before the fault, so that the graphs have a past."""
 TABLES = (
     "orders", "page_views", "order_items", "shipments", "invoices", "customers", "reviews", "stock", "carts", "refunds",
@@ -69,9 +69,13 @@ def save_picture(snapshot: Snapshot, name: str, title: str, columns: int = COLUM
 
 
 async def test_top_shows_a_node_that_has_just_died(tmp_path: Path, postgresql_logical: str) -> None:
+    mesh = Mesh(tmp_path, NODES, place=lambda _: LAN_SETUP)
+    with mesh.config.open("a") as config:
+        config.write('[network]\nallow = ["127.0.0.1"]\n')
+
     async with (
         RawTestServer(answer_price) as api,
-        Mesh(tmp_path, NODES, place=lambda _: LAN_SETUP) as mesh,
+        mesh,
         mesh.nodes[0].open_client() as client,
         watch_node(mesh.nodes[0]) as top,
     ):
@@ -143,7 +147,7 @@ async def answer_price(request: web.BaseRequest) -> web.Response:
 async def start_batch(client: AsyncClient, port: int | None) -> None:
     await client.change_settings({"rates.shop-api": "60/s"})
     sink = {"connection": "warehouse", "table": "store_prices", "key": ["item", "store"]}
-    sources = ({"plugin": "http", "url": f"http://localhost:{port}/items/{item}"} for item in range(20_000))
+    sources = ({"plugin": "http", "url": f"http://127.0.0.1:{port}/items/{item}"} for item in range(20_000))
     lines = (json.dumps({"source": source, "sink": sink, "limits": {"rate_key": "shop-api"}}) for source in sources)
     await client.submit_bulk("\n".join(lines).encode(), batch="store-prices")
 

@@ -47,7 +47,7 @@ def load_recording(name: str) -> Snapshot:
 
 
 def multiply_nodes(snapshot: Snapshot, count: int, regions: tuple[str, ...] = ("lima", "oslo", "pune")) -> Snapshot:
-    """Return a mesh of `count` nodes in these regions, which repeat the recorded ones. Only the first dead one stays."""
+    """Return a mesh of `count` nodes in these regions, which repeat the recorded ones that are alive."""
     assert snapshot.cluster is not None
     live = [node for node in snapshot.nodes if node.load]
     nodes = [replace(node, region=regions[0]) for node in snapshot.nodes[:count]]

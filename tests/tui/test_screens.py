@@ -96,7 +96,7 @@ def test_a_dead_node_is_shown_with_its_heirs_and_the_remedy(size: tuple[int, int
     assert re.search(r"▀+ ▀+ ▘+", text)
     assert re.search(r"berlin \+\d+.* lisbon \+\d+", text)
     assert re.search(r"store-prices batch .*running", text)
-    assert "localhost" not in text.partition("Work")[2].partition("Events")[0], "a batch is one row"
+    assert "/items/" not in text.partition("Work")[2].partition("Events")[0], "a batch is one row"
 
 
 def test_the_band_of_a_dead_node_ends() -> None:
