@@ -20,7 +20,8 @@ import heapq
 import math
 import random
 import uuid
-from collections import Counter
+from collections import Counter, deque
+from typing import NamedTuple
 
 import msgspec
 
@@ -60,6 +61,9 @@ RESERVATION_TOLERANCE = 0.02
 """The part of an interval by which a token may come early, so that a rounding error does not skip a reservation."""
 MAX_CLOCK_JITTER = 0.01
 """Seconds by which two readings of the time of day may disagree before the reservations follow the new one."""
+MIN_WINDOW_SECONDS = 5.0
+MIN_WINDOW_TOKENS = 3
+"""The use of a key is averaged over at least so many seconds, and at least the time of so many tokens."""
 
 
 class GrantReservations(RequestReservations, name="rate.give-many"):
@@ -108,6 +112,14 @@ class PriorityTally:
         return sum(count for level, count in self._counts.items() if level >= priority)
 
 
+class CountedToken(NamedTuple):
+    """A granted token, which adds `per_second` to the use of its key from its own time `start` until `end`."""
+
+    start: float
+    end: float
+    per_second: float
+
+
 @dataclasses.dataclass
 class TokenSchedule:
     """One key's tokens. `last`: time of the last token.
@@ -121,20 +133,29 @@ class TokenSchedule:
     clock_offset: float = 0.0
     granted: float = 0
     renewal: asyncio.Task[None] | None = None
-    per_second: float = 0.0
     waiting: PriorityTally = dataclasses.field(default_factory=PriorityTally)
-    _measured: tuple[float, float] = (-math.inf, 0)
+    _counted: deque[CountedToken] = dataclasses.field(default_factory=deque)
 
     def build_lock_refusal(self) -> Refused:
         """Build the refusal of a call that needs the lock."""
         errors = [describe_lock_holder(self.locks.other_holder)] if self.locks.other_holder else []
         return build_refusal(503, "no-turn", self.locks.trouble, errors=errors)
 
-    def measure_rate(self, now: float) -> None:
-        """Set `per_second` from the tokens since the last call."""
-        (then, granted) = self._measured
-        self._measured = (now, self.granted)
-        self.per_second = round((self.granted - granted) / (now - then), 1)
+    def measure_rate(self, now: float) -> float:
+        """Return the recent tokens per second. A token that was granted ahead counts only once its time has come."""
+        return sum(token.per_second for token in self._counted if token.start <= now < token.end)
+
+    def drop_old_tokens(self, now: float) -> None:
+        """Forget the tokens that `measure_rate` no longer counts."""
+        while self._counted and self._counted[0].end <= now:
+            self._counted.popleft()
+
+    def _count_token(self, start: float, amount: float, rate: float) -> None:
+        """Spread a token over the window of the measurement. `rate` is that of the whole key."""
+        # The window is a whole number of intervals. Otherwise it would at times hold one token more than the rate.
+        interval = amount / (self.locks.share.divide_rate(rate) or rate)
+        window = interval * max(MIN_WINDOW_TOKENS, math.ceil(MIN_WINDOW_SECONDS / interval))
+        self._counted.append(CountedToken(start, start + window, amount / window))
 
     def take_tokens(self, call: RequestReservations, rate: float, now: float) -> tuple[list[float], float]:
         """Return the seconds until each token that is granted, and until the other requests ask again.
@@ -151,6 +172,8 @@ class TokenSchedule:
                 raise self.build_lock_refusal()
             self.last = start
             self.granted += call.amount
+            if call.amount:
+                self._count_token(start, call.amount, rate)
             self.waiting.add(call.priority, 1, start)
             delays.append(start - now)
 

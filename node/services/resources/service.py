@@ -70,7 +70,7 @@ class ResourceService(Service):
     async def _maintain_keys(self) -> None:
         while True:
             for schedule in self._rates.schedules.values():
-                schedule.measure_rate(read_boottime())
+                schedule.drop_old_tokens(read_boottime())
             self._permits.maintain_queues(read_boottime())
             self._admissions.drop_unused_gates(read_boottime())
             await asyncio.gather(self._allocations.renew_all_permits(), asyncio.sleep(RENEWAL_INTERVAL))

@@ -10,6 +10,7 @@ from collect_node.schema.cluster import ResourceUse
 from node.api.context import Caller
 from node.api.route import get
 from node.calls import Call, handles
+from node.clock import read_boottime
 from node.execution.host.plugin_calls import ListResources
 from node.execution.host.shared_rate import qualify_rate_key
 from node.service import ServiceHost
@@ -28,7 +29,7 @@ class KeyLoad(msgspec.Struct):
     Attributes:
         backlog: The jobs in its slots that wait for the key.
         task_rate: The `limits.rate` of the next of them.
-        used: The requests per second that it grants, if it is the coordinator.
+        used: The requests per second that it has recently granted, as the present or a former coordinator.
         holds_lock: Whether it holds the lock of the key.
 
     """
@@ -69,7 +70,9 @@ class ResourceStatus:
         for node, answer in answers.items():
             # The node that ranks first for a key also lists it while another node holds its lock.
             uses += [use for use in answer or () if use.scope != "target" or holders.get(use.name, node) == node]
-        self._add_backlogs(uses, _sum_loads(filter(None, loads.values())))
+        totals = _sum_loads(filter(None, loads.values()))
+        self._add_backlogs(uses, totals)
+        _set_used_rates(uses, totals)
         uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
         return [use for use in uses if call.tenant in (None, use.tenant)]
 
@@ -92,7 +95,7 @@ class ResourceStatus:
     @handles
     async def _read_key_loads(self, _call: ReadKeyLoads) -> dict[str, KeyLoad]:
         loads = {
-            key: KeyLoad(used=schedule.per_second, holds_lock=self.rates.holds_lock(key))
+            key: KeyLoad(used=schedule.measure_rate(read_boottime()), holds_lock=self.rates.holds_lock(key))
             for key, schedule in self.rates.schedules.items()
         }
         queues = self.host.core.scheduler.backlog.rate_queues
@@ -126,7 +129,7 @@ class ResourceStatus:
     def _list_key_usage(self) -> Iterator[ResourceUse]:
         for key, rate in self.host.settings.get_all_values(RATES).items():
             if self.rates.is_coordinator(key):
-                used = self.rates.schedules.get(key, TokenSchedule()).per_second
+                used = self.rates.schedules.get(key, TokenSchedule()).measure_rate(read_boottime())
                 share = self.rates.find_share(key).divide_rate(rate)
                 yield ResourceUse("target", key, "rate", used, share, RATES.prefix + key)
         for key in self.host.settings.get_all_values(KEY_CONCURRENCY):
@@ -139,6 +142,14 @@ class ResourceStatus:
                 use.waiting = len(queue.waiting)
                 use.holders = queue.holders
                 yield use
+
+
+def _set_used_rates(uses: list[ResourceUse], totals: dict[str, KeyLoad]) -> None:
+    """Give each rate key the use of all nodes, because a former coordinator may have granted some recent tokens."""
+    for use in uses:
+        if use.resource == "rate":
+            used = totals[use.name].used if use.name in totals else use.used
+            use.used = float(f"{used:.3g}")  # a fixed number of decimals would turn a low rate into 0
 
 
 def _sum_loads(answers: Iterable[dict[str, KeyLoad]]) -> dict[str, KeyLoad]:

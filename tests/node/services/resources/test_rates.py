@@ -1,6 +1,7 @@
 """Tasks with one `rate_key` share its reservations. `make bench ONLY=rate-limits` measures them under faults."""
 
 import asyncio
+import math
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from node.problems import Refused
 from node.services.resources.key_locks import KeyLocks
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.support.waiting import wait_until
+from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 
 def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
@@ -32,6 +33,49 @@ def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
     assert reservations.take_tokens(RequestReservations("key", 3), 2, 9)[0] == [0, 0.5], "idle time is not saved up"
     with pytest.raises(Refused):
         reservations.take_tokens(RequestReservations("key", 1), 2, 9)
+
+
+@pytest.mark.parametrize("rate", [0.01, 0.3, 8, 100])
+def test_the_measured_rate_of_a_busy_key_is_its_rate_while_its_coordinator_moves(rate: float) -> None:
+    first = TokenSchedule(KeyLocks(until=math.inf))
+    second = TokenSchedule(KeyLocks(until=math.inf))
+    step = max(0.37, 0.0037 / rate)
+    measured = []
+    for turn in range(2000):
+        now = turn * step
+        if turn == 1000:
+            second.last = first.last
+        coordinator = first if turn < 1000 else second
+        coordinator.take_tokens(RequestReservations("key", 1000), rate, now)
+        coordinator.drop_old_tokens(now)
+        measured.append(first.measure_rate(now + 0.0013) + second.measure_rate(now + 0.0013))
+
+    assert max(measured) == pytest.approx(rate)
+    assert measured[900:] == pytest.approx([rate] * 1100)
+    assert second.measure_rate(now + 10 + 4 / rate) == 0
+
+
+@pytest.mark.costly
+async def test_the_use_of_a_key_rises_to_its_rate_and_not_above(tmp_path: Path) -> None:
+    requests = []
+    uses = [0.0]
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request)
+        return web.json_response([{"n": 1}])
+
+    with closing(RunningNode(tmp_path, settings={"network.allow": "127.0.0.0/8"})) as node:
+        await wait_until_ready(node.app)
+        async with RawTestServer(answer) as target, AsyncClient([node.url]) as client:
+            await client.request("PUT", "/v1/config/rates.shop", dict, body=encode({"value": "8/s"}))
+            source = {"plugin": "http", "url": str(target.make_url("/"))}
+            task = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": "shop"}}
+            await client.submit_bulk(b"\n".join([encode(task)] * 1000))
+            async with asyncio.timeout(HANG_TIMEOUT):
+                while len(requests) < 48 or max(uses) < 4:
+                    uses += [use.used for use in await client.list_resources() if use.name == "shop"]
+                    await asyncio.sleep(0.1)
+    assert max(uses) <= 8
 
 
 async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
