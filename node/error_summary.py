@@ -9,6 +9,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.tasks import AvoidedHost, ErrorEntry, Task, explain_reload
 
 VARIABLE_PARTS = re.compile(r"'[^']*'|\"[^\"]*\"|(?<![:/])/[^\s/][^\s:;,]*|\d+(?:[.,]\d+)*")
+URL_PATH = re.compile(r"(?P<server>https?://[^\s/?]+)[/?]\S*[^\s:;,)]")
 ELISION = "…"
 OUTPUT_SEPARATOR = "; output: "
 """Precedes the output of a step in its error. The web page shows what follows as a block."""
@@ -27,10 +28,19 @@ def matches_error(error: str | None, wanted: str) -> bool:
     return error is not None and (wanted in error or wanted == normalize_error(error))
 
 
-def describe_similar_errors(errors: Iterable[str]) -> str:
-    """Describe errors with one cause by a real example, without its remedy. Their normalized form is unreadable."""
+def elide_url_paths(error: str) -> str:
+    """Keep only the server of each URL in an error, so that the error of one task can be shown for other tasks."""
+    return URL_PATH.sub(rf"\g<server>/{ELISION}", error)
+
+
+def describe_similar_errors(errors: Iterable[str], preferred: str = "") -> str:
+    """Describe errors with one cause by a real example, without its remedy. Their normalized form is unreadable.
+
+    The example is the error `preferred`, or else the first by alphabet.
+    """
     problems = {error.partition(REMEDY_SEPARATOR)[0] for error in errors}
-    example = min(problems)
+    example = preferred.partition(REMEDY_SEPARATOR)[0] or min(problems)
+    problems.add(example)
     return example if len(problems) == 1 else f"{example} (and similar)"
 
 

@@ -9,7 +9,7 @@ from collect_node.plugin.faults import REMEDY_SEPARATOR, put_reason_first
 from collect_node.schema.batches import BatchOutage
 from node.core.scheduling.outages import Outage, Outages
 from node.core.scheduling.server_keys import list_credentials, name_server
-from node.error_summary import OUTPUT_SEPARATOR
+from node.error_summary import OUTPUT_SEPARATOR, elide_url_paths
 from node.spec.proxies import format_add_command
 
 MAX_SUMMARY_LENGTH = 400
@@ -37,7 +37,7 @@ def describe_outage(outages: Outages, outage: Outage) -> BatchOutage:
 def explain_outage(outages: Outages, outage: Outage) -> str:
     """Return the `Task.reason` of a task that waits for the end of this outage."""
     described = describe_outage(outages, outage)
-    return f"waiting, because {described.summary}{REMEDY_SEPARATOR}{described.remedy}"
+    return f"waiting, because {elide_url_paths(described.summary)}{REMEDY_SEPARATOR}{described.remedy}"
 
 
 def iter_batch_outages(outages: Outages) -> Iterator[tuple[tuple[str, str], BatchOutage]]:

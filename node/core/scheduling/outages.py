@@ -59,6 +59,7 @@ from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.core.scheduling.timing import sum_retry_delays
+from node.error_summary import elide_url_paths
 from node.spec.effective import decode_spec
 
 DEFAULT_MAX_WAIT = 6 * 3600.0
@@ -674,7 +675,8 @@ class Outages:
         The caller removes them from the backlog.
         """
         for outage in [outage for outage in self.closed.values() if outage.is_abandoned]:
-            report = replace(outage.report, error=f"gave up waiting, because {outage.cause}: {outage.report.error}")
+            error = elide_url_paths(outage.report.error)  # it is the error of whichever task has tried last
+            report = replace(outage.report, error=f"gave up waiting, because {outage.cause}: {error}")
             for item in outage.queue.list_held_items():
                 yield item, report
 

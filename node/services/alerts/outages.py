@@ -9,6 +9,7 @@ from node.core.scheduling.outages import Outage, Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.server_keys import list_credentials
 from node.core.scheduling.task import LiveTask
+from node.error_summary import elide_url_paths
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from sharding.ids import TaskId
 
@@ -23,7 +24,7 @@ def find_outage_symptoms(outages: Outages) -> Iterator[Symptom]:
             continue
 
         described = describe_outage(outages, outage)
-        text = f"{described.summary}{REMEDY_SEPARATOR}{described.remedy}"
+        text = f"{elide_url_paths(described.summary)}{REMEDY_SEPARATOR}{described.remedy}"
         fault = Fault(code=outage.report.code, side=outage.key.task_side, remedy_length=len(described.remedy))
         example = AlertExample(str(task), text, str(task), fault=fault)
         tasks = outages.count_waiting_tasks(outage).total()

@@ -1,6 +1,7 @@
 """A backlog that has given up on its server fails together and is retried together, on a real node."""
 
 import asyncio
+import re
 from collections import Counter
 from contextlib import closing
 from pathlib import Path
@@ -44,6 +45,8 @@ async def check_failures(client: AsyncClient) -> list[str]:
     assert not (await client.list_tasks(error="another error")).items
     tasks = (await client.list_tasks(state=["failed"], last_run="failed", error=group.cause, limit=TASKS)).items
     assert [task.reason_fault and task.reason_fault.code for task in tasks] == ["http-503"] * TASKS
+    for task in tasks:
+        assert set(re.findall(r"http://([^/]+/\d+)", str(task.reason))) <= {task.label}, "it quotes no other task's URL"
     return [task.id for task in tasks if task.run and not task.run.started_at]
 
 
