@@ -491,6 +491,22 @@ class HostFailure(Fact, frozen=True, array_like=True):
     succeeded_on: tuple[str, ...] = ()
 
 
+class Takeover(Fact, frozen=True, array_like=True):
+    """Records that one node has continued a run in place of another. It serves only the log of the task.
+
+    Attributes:
+        node: The name of the node that took over. Names are stored, because the mesh may forget a dead node.
+        former: The name of the node that it replaced.
+        is_steward: Whether it took over the scheduling of the run, instead of running shards.
+
+    """
+
+    at_ms: Millis
+    node: str
+    former: str
+    is_steward: bool = False
+
+
 RESTARTED = "restarted"
 """The error code of a run that was abandoned and started again as a new run; see `node.core.scheduling.restarts`."""
 
@@ -520,6 +536,7 @@ class RunFact(Fact, frozen=True, array_like=True):
             Empty if it is the definition that was submitted.
         fault: The machine-readable form of `error`.
         host_failures: The hosts on which this run or earlier ones have failed; see `node.core.scheduling.avoidance`.
+        takeovers: The last takeovers during this run, oldest first. A steward of version 3.4.0 records none.
 
     """
 
@@ -549,6 +566,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     spec: bytes = b""
     fault: Fault | None = None
     host_failures: tuple[HostFailure, ...] = ()
+    takeovers: tuple[Takeover, ...] = ()
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:

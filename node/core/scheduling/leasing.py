@@ -294,6 +294,9 @@ class Leasing:
     def lease_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, node: NodeId) -> None:
         """Lease the shard to `node` and send it the job, however busy that node is."""
         run.token = self._scheduler.ensure_claim(task.id.slot)
+        if shard.lost_node and shard.lost_node != node:
+            run.record_takeover(self._scheduler.build_takeover(node, shard.lost_node))
+        shard.lost_node = None
         shard.state = "leased"
         shard.node = node
         shard.leased_at = self._scheduler.now

@@ -87,6 +87,7 @@ class LeaseReclaimer:
             return
         for shard in task.run.list_leased_shards():
             if shard.key in lost:
+                shard.lost_node = shard.node
                 shard.release()
                 self._scheduler.unrecorded[task.id] = task
         if task.find_leasable_shard(self._scheduler.now) is not None:

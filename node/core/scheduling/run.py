@@ -33,6 +33,10 @@ ADDITIVE_MODES = ("append", "upsert")
 """Modes of a sink in which even a full run keeps what earlier runs have written."""
 CANCEL_PUBLISH_TIMEOUT = 30.0
 """Seconds for which a cancelled run tries to complete a publish that may have begun."""
+MAX_TAKEOVERS = 20
+"""The most takeovers that a run remembers. A change stream is one run for months."""
+SAME_TAKEOVER_MS = 60_000
+"""Shards that pass between the same two nodes within this time count as one takeover."""
 
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
@@ -66,6 +70,7 @@ class LiveRun:
     """How often the task has hung or crashed a worker of its own since its last progress."""
     host_failures: tuple[model.HostFailure, ...] = ()
     """The hosts on which jobs of the task have failed, oldest first."""
+    takeovers: tuple[model.Takeover, ...] = ()
     has_begun: bool = False
     """Whether this steward or an earlier one may have leased a job of the run."""
     streams: dict[str, model.StreamProfile] = field(default_factory=dict)
@@ -119,6 +124,7 @@ class LiveRun:
             self.generation = fact.generation
             self.crashes = fact.crashes
             self.host_failures = fact.host_failures
+            self.takeovers = fact.takeovers
             self.load_ms = fact.load_ms or fact.started_ms
             self.upstream = fact.upstream
 
@@ -139,6 +145,14 @@ class LiveRun:
             self.cursor = fact.cursor
             self.begin_steps(fact.loaded)
         self.maybe_published = self.phase == "publish"
+
+    def record_takeover(self, takeover: model.Takeover) -> None:
+        """Add a takeover to the next fact of the run, unless another shard has just passed between the same nodes."""
+        recent = (known for known in self.takeovers if takeover.at_ms - known.at_ms < SAME_TAKEOVER_MS)
+        moves = {(known.node, known.former) for known in recent if not known.is_steward}
+        if takeover.is_steward or (takeover.node, takeover.former) not in moves:
+            self.takeovers = (*self.takeovers, takeover)[-MAX_TAKEOVERS:]
+            self.facts_dirty = True
 
     def begin_steps(self, loaded: model.FinishedLoad) -> None:
         """Move on to the task's `[[steps]]`. A run that only retries them has no shards."""
@@ -355,6 +369,7 @@ class LiveRun:
             spec=spec,
             fault=self.find_fault() if error else None,
             host_failures=self.host_failures,
+            takeovers=self.takeovers,
         )
 
     def _find_error_code(self) -> str:

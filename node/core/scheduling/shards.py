@@ -38,6 +38,8 @@ class LiveShard:
     _by_state: "ByState | None" = None
     _state: str = "pending"
     node: NodeId | None = None
+    lost_node: NodeId | None = None
+    """The node that ran the shard until that node or the steward was lost. The next lease clears it."""
     sink_nodes: tuple[str, ...] = ()
     """The nodes that run the sinks under the shard's last lease, as in `Job.sink_nodes`."""
     failed_nodes: dict[NodeId, bool] | None = None
@@ -148,6 +150,8 @@ class LiveShard:
 
     def restore_progress(self, progress: ShardProgress) -> None:
         self._mark_begun()
+        if progress.node and progress.state in LEASED_STATES:
+            self.lost_node = NodeId(progress.node)
         self.attempt = progress.attempt
         self.position = progress.position
         if progress.position is None:

@@ -142,6 +142,12 @@ class SchedulerState:
         info = self.node_info.get(node)
         return info.name if info else node
 
+    def build_takeover(self, node: NodeId, former: NodeId, *, is_steward: bool = False) -> model.Takeover:
+        """Build the record that `node` continues a run in place of `former` from now on."""
+        members = self.ownership.members
+        name, former_name = (members[each].meta.name if each in members else each for each in (node, former))
+        return model.Takeover(self.wall_ms, name, former_name, is_steward)
+
     def trim_spec_cache(self, slot: int) -> None:
         """Drop the decoded specs of the slot if many submissions wait."""
         if len(self.bulk) > MAX_DECODED_SUBMISSIONS:

@@ -47,7 +47,7 @@ from sharding.ids import TaskId, is_single_submission
 from state import facts as model
 from state import merge
 from state.commands import Requeue
-from state.entries import SubmissionFacts
+from state.entries import RunFacts, SubmissionFacts
 from state.envelope import Writer
 from state.facts import CommandFact, FactKind, SubmitPart
 from state.ledger import FactChange
@@ -796,6 +796,12 @@ class Steward:
         else:
             self._restart_run_if_needed(task, run, EDITED_BEFORE_START if is_uncertain else "")
 
+    def _record_new_steward(self, run: LiveRun, facts: RunFacts) -> None:
+        """Note for the log of the task that this node schedules a run that another node has scheduled before."""
+        _, former, _ = max(fact.token for fact in facts.facts.values())
+        if former and former != self.scheduler.me:  # the facts of a restored backup name no node
+            run.record_takeover(self.scheduler.build_takeover(self.scheduler.me, NodeId(former), is_steward=True))
+
     def _start_run(self, task: LiveTask, request: RunRequest, definition: EffectiveSpec) -> LiveRun:
         """Start a run, or take over a run that an earlier steward started."""
         token = self.scheduler.ensure_claim(task.id.slot)
@@ -815,6 +821,7 @@ class Steward:
         facts = task.facts.runs.get(request.run)
         if facts is not None and facts.facts:
             run.restore_from_facts(facts)
+            self._record_new_steward(run, facts)
         else:
             set_starting_point(self.scheduler, task, run)
         if facts is not None and not run.solo and request.kind != "letters":

@@ -46,6 +46,7 @@ def build_timeline(reader: TaskReader, run: str | None = None) -> list[LogEntry]
     resubmits = (fact.at_ms for fact in reader.facts.commands if fact.revision == revision)
     created = LogEntry(format_timestamp(min(resubmits, default=reader.submission.created_ms)), "submitted")
     entries = [created, *_list_changes(reader, revision), *_list_handovers(reader), *_list_run_events(reader, run)]
+    entries += _list_takeovers(reader)
 
     earlier = _list_earlier_runs(reader)
     entries = [entry for entry in entries if entry.run not in earlier]
@@ -117,14 +118,28 @@ def _describe_change(before: Any, after: Any) -> str:
     return "; ".join(lines)
 
 
+def _list_takeovers(reader: TaskReader) -> Iterator[LogEntry]:
+    """List the takeovers that the stewards have recorded during runs."""
+    for name, run in reader.facts.runs.items():
+        # A steward repeats the takeovers that it has found in the facts of the one before.
+        for takeover in dict.fromkeys(takeover for fact in run.facts.values() for takeover in fact.takeovers):
+            what = "scheduling" if takeover.is_steward else "work"
+            text = f"node {takeover.node} took over the {what} of node {takeover.former} in run {name}"
+            yield LogEntry(format_timestamp(takeover.at_ms), text, run=name)
+
+
 def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
-    """List handovers. Each shows in the first run that the new steward has worked on."""
+    """List the changes of the steward that no run has recorded: those between two runs, and those to version 3.4.0.
+
+    Each shows at the start of the first run that the new steward has worked on.
+    """
     last = None
     members = reader.core.ownership.members
     for name, run in sorted(reader.facts.runs.items()):
-        for fact in sorted(run.facts.values(), key=lambda fact: fact.token):
+        for index, fact in enumerate(sorted(run.facts.values(), key=lambda fact: fact.token)):
             node = NodeId(fact.token[1])
-            if last not in (None, node):
+            is_recorded = index > 0 and any(takeover.is_steward for takeover in fact.takeovers)
+            if last not in (None, node) and not is_recorded:
                 who = members[node].meta.name if node in members else node
                 text = f"node {who} took the task over with run {name}"
                 yield LogEntry(format_timestamp(fact.started_ms), text, run=name)
