@@ -178,6 +178,8 @@ class TaskSearch(Call[R], kw_only=True):
     dead_letters: bool = False
     batch: str | None = None
     error: str | None = None
+    batched: bool | None = None
+    """Whether the tasks must be in a batch, or in none. A node of 3.4.0 ignores this filter."""
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

@@ -18,6 +18,7 @@ class AlertExample(msgspec.Struct, frozen=True):
     """A task, node or site that an alert is about. For a task, `task` is its id. For a site, `site` is its name.
 
     `fault`: the `text` as a value, if the task has failed or is blocked. `partial`: only a part of its run failed.
+    `label`: the `Task.label` of a task without a name. Its `name` is then its id.
     """
 
     name: str
@@ -26,6 +27,7 @@ class AlertExample(msgspec.Struct, frozen=True):
     site: str | None = None
     fault: Fault | None = None
     partial: bool = False
+    label: str = ""
 
 
 class AlertGroup(msgspec.Struct, frozen=True, kw_only=True):

@@ -53,12 +53,16 @@ class DrainProgress(msgspec.Struct, kw_only=True):
 
 
 class DependentTask(msgspec.Struct, kw_only=True):
-    """A task that only one node can run. `needs`: why, as in "the path out" or "the secret token"."""
+    """A task that only one node can run. `needs`: why, as in "the path out" or "the secret token".
+
+    `label`: as in `Task`.
+    """
 
     id: str
     name: str | None
     tenant: str
     needs: list[str]
+    label: str = ""
 
 
 class NodeDependents(msgspec.Struct, kw_only=True):

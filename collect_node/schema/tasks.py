@@ -624,7 +624,7 @@ class StreamSummary(msgspec.Struct, kw_only=True):
     """One entry in the list of the tables of all tasks. A task with `sites`, or without a run, has one entry.
 
     - `name`: "" if the task has only one table.
-    - `task`, `task_name`: the id and the name of its task.
+    - `task`, `task_name`, `task_label`: the id, the name and the label of its task.
     - `status`, `copied_at`, `lag_s`, `error`, `dead_letters`: as in `StreamDetail`. With `sites`, they are those of
       the worst site. The status is "differs" if the last comparison has found differences.
     """
@@ -642,6 +642,7 @@ class StreamSummary(msgspec.Struct, kw_only=True):
     error: str | None = None
     dead_letters: int = 0
     fault: Fault | None = None
+    task_label: str = ""
 
 
 class StreamPage(ResultPage, kw_only=True):
@@ -678,7 +679,8 @@ class EditPlan(msgspec.Struct, kw_only=True):
 class FailureGroup(msgspec.Struct, kw_only=True):
     """The `count` tasks that failed on `hosts` for one `cause`. `tasks` names the last 1000 of them, by id.
 
-    If their errors differ, `cause` has "…" in place of names and numbers, and `summary` quotes one of them.
+    If their errors differ, `cause` has "…" in place of names and numbers, and `summary` quotes that of the first of
+    `tasks`, which failed last. `labels` has the `Task.label` of the first few `tasks` that have no name, by id.
     """
 
     cause: str
@@ -688,6 +690,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
     last_at: str
     tasks: dict[str, str]
     hosts: list[str] = []
+    labels: dict[str, str] = {}
 
 
 class FailureSummary(msgspec.Struct, kw_only=True):

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
+from msgspec.structs import replace
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
 from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
@@ -21,6 +22,7 @@ from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
 from node.problems import Refused
+from node.runtime.task_index import run_paced
 from node.service import ServiceHost
 from node.services.alerts.backlogs import BacklogWatcher
 from node.services.alerts.change_lag import ChangeWatcher
@@ -42,6 +44,7 @@ from node.services.alerts.symptoms import (
     refutes_differences,
 )
 from node.spec.diff_tasks import DIFFERENT, REQUESTED, SCHEDULED, is_diff_task_name, locate_diff_task
+from node.spec.endpoints import build_label
 from node.spec.tenant_grants import DEFAULT
 from sharding.ids import TaskId, parse_task_id
 from state import merge
@@ -105,6 +108,8 @@ class SymptomScanner:
         self._ended: dict[int, _EndedTasks] = {}
         self._archived: dict[int, dict[tuple[str, bool], _Findings]] = {}
         """Slot -> (submission, whether it has ended recently) -> its findings. Only archived ones without a name."""
+        self._labels: dict[str, str] = {}
+        """Task id -> label. They are kept between scans, because reading one may open the archive."""
         self._last_cost = 0.0
         host.driver.compactor.submissions.on_change.append(self._forget_archived)
 
@@ -147,15 +152,35 @@ class SymptomScanner:
             ]
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
+        groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
+        notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
+
+        spent += time.thread_time() - began
+        await run_paced(self._read_labels([*groups, *notices]))
+        began = time.thread_time()
         self.checked = checked
-        self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
-        self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
+        self.groups = list(map(self._add_labels, groups))
+        self.notices = list(map(self._add_labels, notices))
 
         # A single costly scan, such as the first one over a long history, must not delay the next alerts.
         cost = spent + time.thread_time() - began
         usual_cost = min(cost, self._last_cost)
         self._last_cost = cost
         return usual_cost / MAX_TIME_SHARE
+
+    def _read_labels(self, groups: list[AlertGroup]) -> Iterator[None]:
+        """Make `_labels` hold the examples of these groups that have no name. Yields after each task that it reads."""
+        unnamed = {example.name for group in groups for example in group.examples if example.name == example.task}
+        self._labels = {task: label for task, label in self._labels.items() if task in unnamed}
+        for task in sorted(unnamed - self._labels.keys()):
+            task_id = parse_task_id(task)
+            live_task = self._find_task(task_id) if task_id else None
+            self._labels[task] = build_label(live_task.effective.spec) if live_task else ""
+            yield
+
+    def _add_labels(self, group: AlertGroup) -> AlertGroup:
+        examples = [replace(example, label=self._labels.get(example.name, "")) for example in group.examples]
+        return replace(group, examples=examples)
 
     async def _soften_rare_failures(self, symptoms: list[Symptom]) -> list[Symptom]:
         """Make the failures of one-off tasks warnings if they are rare, as a few dead URLs among thousands are."""

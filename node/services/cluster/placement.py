@@ -13,8 +13,10 @@ from gossip.member import MemberState
 from node.api.context import Caller
 from node.api.route import get
 from node.calls import Call, handles
+from node.core.scheduling.task import LiveTask
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task_name
+from node.spec.endpoints import build_label
 from sharding.placement import Candidate, Placement
 from sharding.slots import get_region, make_slot
 
@@ -53,7 +55,7 @@ class PlacementReport:
 
         # Each slot counts as our work, as the work of its heir, and as taken from a dead node if it was.
         for count, slot in enumerate(self._list_own_slots(), 1):
-            names = self._list_task_names(slot, call.tenant)
+            tasks = self._list_tasks(slot, call.tenant)
             heir = self._find_heir(slot)
             shares = [result.work]
             if heir:
@@ -64,8 +66,8 @@ class PlacementReport:
                 shares.append(result.taken_from.setdefault(origin, WorkShare()))
             for share in shares:
                 share.slots += 1
-                share.tasks += len(names) + queued[slot]
-                share.examples += names[: MAX_TASK_EXAMPLES - len(share.examples)]
+                share.tasks += len(tasks) + queued[slot]
+                share.examples += map(_name_task, tasks[: MAX_TASK_EXAMPLES - len(share.examples)])
             if count % SLOTS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return result
@@ -80,9 +82,9 @@ class PlacementReport:
             if steward == self._core.me
         ]
 
-    def _list_task_names(self, slot: int, tenant: str | None) -> list[str]:
+    def _list_tasks(self, slot: int, tenant: str | None) -> list[LiveTask]:
         tasks = self._core.scheduler.tasks
-        names = []
+        listed = []
         for key in tasks.list_slot_keys(slot):
             task = tasks[key]
             if (
@@ -90,8 +92,8 @@ class PlacementReport:
                 and not task.desired.deleted
                 and not is_diff_task_name(task.submission.name)
             ):
-                names.append(task.submission.name or str(task.id))
-        return names
+                listed.append(task)
+        return listed
 
     def _find_heir(self, slot: int) -> NodeId | None:
         """Find the node that would steward the slot without this one. Another region helps only a dead region."""
@@ -121,6 +123,10 @@ class PlacementReport:
         first = next(iter(with_dead.get_replicas(slot)), None) if with_dead else None
         member = self._core.ownership.members.get(first) if first else None
         return first if member is not None and member.state is MemberState.DEAD else None
+
+
+def _name_task(task: LiveTask) -> str:
+    return task.submission.name or build_label(task.effective.spec) or str(task.id)
 
 
 @lru_cache(maxsize=1)

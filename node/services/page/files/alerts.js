@@ -31,8 +31,8 @@ const startSilence = async (alert) => {
 };
 
 const renderExamples = ({ examples, count: total, rule }) => {
-  const renderExample = ({ name, text, task, site, fault }) => h('li', null,
-    site || task ? h('a', { href: site ? `#/sites/${site}` : `#/tasks/${task}` }, name) : name, ' ',
+  const renderExample = ({ name, label, text, task, site, fault }) => h('li', null,
+    site || task ? h('a', { href: site ? `#/sites/${site}` : `#/tasks/${task}` }, label || name) : name, ' ',
     prose(rule === 'failed' ? formatError(nameHost(text, fault)) : nameHost(text, fault)),
     rule === 'anomaly' && normalButton(task));
   const more = total > examples.length && h('li', null, `and ${number(total - examples.length)} more`);

@@ -9,7 +9,7 @@ import { h } from './dom.js';
 import {
   badge, capitalize, card, count, emptyState, formatError, nameHost, pageTitle, properties, state, table, when,
 } from './show.js';
-import { isStreaming } from './task-cells.js';
+import { isStreaming, nameTask } from './task-cells.js';
 
 const USAGE_MAX_AGE_MS = 6000; // finding the tasks asks every node, so it is not repeated with each refresh
 const LISTED_TASKS = 200;
@@ -22,7 +22,7 @@ const identify = ({ name, tenant }) => `${name}@${tenant}`;
 const getKind = ({ url }) => CONNECTION_KINDS[findKind(url)];
 const hasFailed = (task) => task.state === 'failed' || (task.last_run === 'failed' && !isStreaming(task));
 const linkTask = (task) =>
-  h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, task.name ?? task.id);
+  h('a', { href: `#/tasks/${encodeURIComponent(task.id ?? task.name)}` }, nameTask(task));
 
 const describeCause = ({ message }) => capitalize(message.replace(/^(on [^:]+: )?connection \S+: (\S+: )?/gm, '$1'));
 const listFailedAttempts = (test) => test?.result?.attempts.filter(({ error }) => error) ?? [];

@@ -7,6 +7,7 @@ import {
 } from './dead-letter-actions.js';
 import { h } from './dom.js';
 import { card, count, emptyState, number, pageTitle, state, table, when } from './show.js';
+import { nameTask } from './task-cells.js';
 import { formatValue, nameStream, reloadStream, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
 const TASKS_PER_PAGE = 10;
@@ -35,7 +36,7 @@ async function renderTaskSection(task) {
   const href = taskAddress(task, 'dead-letters');
   const summary = `${count(task.dead_letters, 'dead letter')}, ${count(groups.length, 'cause')}`;
   return h('section.stack', { 'data-key': task.id },
-    renderCardTitle(h('a', { href }, task.name ?? task.id), summary),
+    renderCardTitle(h('a', { href }, nameTask(task)), summary),
     groups.slice(0, GROUPS_PER_TASK).map((group) => renderGroup(task, group, group.examples.slice(0, 3))),
     groups.length > GROUPS_PER_TASK && h('a', { href }, 'Show all causes'));
 }

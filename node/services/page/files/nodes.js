@@ -7,9 +7,20 @@ import { formatShare, isAbsent, renderFailover } from './failover.js';
 import { findRegionConcern, isAboutRegion, listUnreachableRegions, renderRegionState } from './regions.js';
 import { bar, bytes, capitalize, card, count, lasting, number, pageTitle, properties, prose, state } from './show.js';
 import { renderAddButton } from './sites.js';
+import { nameTask } from './task-cells.js';
 import { judgeNodes } from './verdict.js';
 
 const COLORS = 6;
+
+/**
+ * Return the class of each node's colour, as `collect top` chooses it. With more nodes than colours, a colour stands
+ * for a region. A node of an older version has no `colour`, so its position counts.
+ * @param regions The names of all regions, sorted.
+ */
+export const chooseColors = (members, regions) => members.map((node, index) => {
+  const position = members.length > COLORS ? regions.indexOf(node.region) : node.colour ?? index;
+  return `s${position % COLORS}`;
+});
 
 /** Show the concerns about nodes, each with its effect and its remedy. */
 export const renderConcerns = (concerns) => concerns.map(({ id, what, since, effect, remedy, failing }) =>
@@ -54,8 +65,8 @@ const fetchDependents = (node) => get(`/v1/nodes/${encodeURIComponent(node.id)}/
 const renderDependents = ({ tasks, partial }, done) => [
   tasks.length > 0 && h('div.notice', null,
     h('p', null, `${count(tasks.length, 'task')} cannot run without this node:`),
-    tasks.map(({ id, name, needs }) =>
-      h('p', null, h('a', { href: `#/tasks/${id}` }, name ?? id), `: ${needs.join(', ')}`))),
+    tasks.map((task) =>
+      h('p', null, h('a', { href: `#/tasks/${task.id}` }, nameTask(task)), `: ${task.needs.join(', ')}`))),
   partial && h('p', null, 'Not all tasks could be checked. Some may need its files or secrets.'),
   done && !partial && !tasks.length && h('p', null, 'You may stop this node.'),
 ];
@@ -130,13 +141,15 @@ const explainJoining = () => openDialog('Add a node', [
 /** The view `#/mesh`. The query `node` chooses the node whose failover is drawn; by default an absent one. */
 export const nodes = async ({ mesh, query }) => {
   const placements = new Map((await get('/v1/placement')).map((placement) => [placement.node, placement]));
+  // A node that has restarted during a cut remembers the other regions, but may list none of their nodes.
+  const regionsOfNodes = mesh.nodes.map(({ region }) => region);
+  const regions = [...new Set([...regionsOfNodes, ...mesh.regions.map(({ name }) => name)])].sort();
+  const colors = chooseColors(mesh.nodes, regions);
   const all = await Promise.all(mesh.nodes.map(async (node, index) => ({
     ...node,
-    color: `s${index % COLORS}`,
+    color: colors[index],
     dependents: !mesh.tenant && (node.draining || isAbsent(node)) && await fetchDependents(node),
   })));
-  // A node that has restarted during a cut remembers the other regions, but may list none of their nodes.
-  const regions = [...new Set([...all.map(({ region }) => region), ...mesh.regions.map(({ name }) => name)])].sort();
   const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find(isAbsent) ?? all[0];
   return [
     pageTitle('Mesh', 'The nodes share all work. If one dies, the others take over its tasks.',

@@ -52,7 +52,7 @@ const renderProblemRow = (key, badge, content, action) =>
   h('div.cause.problem', { 'data-key': key }, h('span', null, badge), h('div', null, content), action);
 
 const renderTaskLinks = (tasks, total, moreAddress) => {
-  // Ids tell a reader nothing, so one is enough as an example.
+  // Ids tell a reader nothing, so one is enough as an example if no task has a name or a label.
   const named = tasks.filter(([id, name]) => name !== id);
   const shown = named.length ? named.slice(0, MAX_NAMES) : tasks.slice(0, 1);
   const more = total > shown.length && ` and ${number(total - shown.length)} more`;
@@ -62,9 +62,10 @@ const renderTaskLinks = (tasks, total, moreAddress) => {
   ];
 };
 
-const renderFailure = ({ cause, summary, count: total, last_at: lastAt, tasks, hosts }) => {
+const renderFailure = ({ cause, summary, count: total, last_at: lastAt, tasks, hosts, labels = {} }) => {
   const text = nameHosts(summary || cause, hosts);
-  const links = renderTaskLinks(Object.entries(tasks), total, `#/tasks?${new URLSearchParams({ cause })}`);
+  const names = Object.entries(tasks).map(([id, name]) => [id, labels[id] || name]);
+  const links = renderTaskLinks(names, total, `#/tasks?${new URLSearchParams({ cause })}`);
   const label = total > 1 ? `Retry all ${number(total)}` : 'Retry';
   return renderProblemRow(cause, state('failing'),
     [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(formatError(text)))],
@@ -72,7 +73,7 @@ const renderFailure = ({ cause, summary, count: total, last_at: lastAt, tasks, h
 };
 
 const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
-  const tasks = [...new Map(examples.map(({ task, name }) => [task, name]))];
+  const tasks = [...new Map(examples.map(({ task, name, label }) => [task, label || name]))];
   // Each node words an outage with its own time and error, and any of them has the remedy.
   const isAlike = rule === 'outage' || examples.every(({ text }) => text === examples[0].text);
   const hasCommand = rule === 'dead_letters' || rule === 'diff'; // the page has a view for what that command does

@@ -3,7 +3,7 @@
 import { get } from './api.js';
 import { h } from './dom.js';
 import { capitalize, card, count, emptyState, nameHost, number, pageTitle, state, table } from './show.js';
-import { renderCopyAge, renderEndpoint } from './task-cells.js';
+import { nameTask, renderCopyAge, renderEndpoint } from './task-cells.js';
 import { changeQuery, renderChip, renderNoTasks, renderPaging, renderSearch } from './tasks.js';
 import { countTasks } from './verdict.js';
 
@@ -31,13 +31,13 @@ const renderFilters = (page, filter, go) => {
       Object.entries(ORDERS).map(renderOrder)));
 };
 
-const renderName = ({ name, source, task, task_name: taskName, tenant }, mesh) => {
+const renderName = ({ name, source, task, task_name: taskName, task_label: label, tenant }, mesh) => {
   const address = `#/tasks/${task}`;
   const href = name ? `${address}/streams?${new URLSearchParams({ name })}` : address;
   const owner = tenant !== 'default' && !mesh.tenant && `${tenant} / `;
   return [
     h('a.name', { href }, source.objects || source.place.split('/').pop() || source.system),
-    h('div.note', null, 'task ', owner, h('a', { href: address }, taskName ?? task)),
+    h('div.note', null, 'task ', owner, h('a', { href: address }, nameTask({ id: task, name: taskName, label }))),
   ];
 };
 
@@ -64,7 +64,7 @@ const renderList = (page, mesh) => {
 
 /** The view `#/tables`. Its filters, its order and its page are kept in the address. */
 export const tables = async ({ mesh, query }) => {
-  const title = pageTitle('Tables', 'Every table of every task: where it is copied to, and how fresh the copy is.');
+  const title = pageTitle('Tables', 'Where each table is copied to, and how fresh the copy is. Batches are left out.');
   const filter = Object.fromEntries(['search', 'task', 'status', 'sort'].map((key) => [key, query.get(key)]));
   const page = await get('/v1/streams', { ...filter, limit: PAGE_SIZE, cursor: query.get('cursor') });
   if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];

@@ -7,6 +7,7 @@ import { h } from './dom.js';
 import { drawFields, drawProblem, formatLabel, formatTask, markProblems, readDefinition } from './form.js';
 import { storeSecrets } from './secrets.js';
 import { card, prose, table } from './show.js';
+import { nameTask } from './task-cells.js';
 import { DataEditor } from './task-edit-data.js';
 import { formatValue, hasEnded, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 
@@ -52,7 +53,7 @@ async function createEditor(task, mesh) {
   session.switcher = h('div.chips');
   session.form = h('form.editor', { onsubmit, oninput: () => resetReview(session) }, session.body, session.review);
   showForm(session);
-  const title = h('div', null, h('h1', null, `Edit ${task.name ?? task.id}`));
+  const title = h('div', null, h('h1', null, `Edit ${nameTask(task)}`));
   return h('div', { 'data-key': `edit ${task.id} ${performance.now()}` },
     h('p.quiet', null, h('a', { href: taskAddress(task) }, '← Back to the task')),
     h('div.title', null, title, session.switcher),

@@ -54,7 +54,7 @@ function renderHead(current, mesh) {
   const [badges] = renderStatus(current, mesh);
   const [schedule] = renderSchedule(current);
   return h('div.task-head', null,
-    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.name ?? current.id}`),
+    h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${nameTask(current)}`),
     h('div.title', null,
       h('div.task-name', null, h('h1', null, nameTask(current)), badges),
       h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),

@@ -5,7 +5,7 @@ import { get, hasRole } from './api.js';
 import { h } from './dom.js';
 import { capitalize, card, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
 import {
-  findRemark, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
+  findRemark, nameTask, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
 } from './task-cells.js';
 import { countTasks } from './verdict.js';
 
@@ -154,7 +154,7 @@ const renderList = (page, { mesh, filter, sort, go, refresh }) => {
   const ids = page.items.map(({ id }) => id);
   const markAll = mayChange && h('th.col-mark', null, renderCheckbox('Mark all', ids, refresh));
   const renderMark = (task) =>
-    mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${task.name ?? task.id}`, [task.id], refresh));
+    mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${nameTask(task)}`, [task.id], refresh));
   return card(null,
     mayChange && renderActions(page, filter, refresh),
     renderTable(mesh, [markAll, COLUMNS.map((column) => renderHeading(column, sort, go))], page.items, renderMark));

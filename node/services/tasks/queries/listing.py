@@ -35,7 +35,7 @@ from node.service import ServiceHost
 from node.services.tasks.queries.candidates import Candidates, expand_states
 from node.services.tasks.queries.site_summaries import add_site_summaries
 from node.services.tasks.storage.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
-from node.spec.endpoints import add_endpoints
+from node.spec.endpoints import add_endpoints, build_label
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import SLOTS, format_slot, get_region, make_slot
 from state.storage.archive_index import ALL_STATES
@@ -52,6 +52,8 @@ ITEMS_PER_YIELD = 200
 """Tasks or submissions in one turn of the loop, 8 ms at most."""
 MAX_FAILURE_EXAMPLES = 1000
 """How many of the tasks that failed last are named for each cause."""
+MAX_FAILURE_LABELS = 5
+"""How many of them get a label if they have no name. Each label costs the reading of a spec."""
 MAX_SUMMARIZED_ITEMS = MAX_CACHED_ARCHIVE_ITEMS // 2
 """Limits the archived failures that a node groups by cause, newest first. So they stay decoded between two calls."""
 MAX_NAME_PATTERN = 256
@@ -87,7 +89,8 @@ class FailedTasks(msgspec.Struct):
     """The `count` tasks of one node that have failed for one `cause`, on these `hosts`.
 
     `errors`: the first and the last of their errors by alphabet. `latest`: (time, id, name) of those that failed last.
-    `has_older`: the node has not looked at its oldest failures.
+    `has_older`: the node has not looked at its oldest failures. `latest_error`: the error of the task that failed last.
+    `labels`: those of the last few tasks without a name, by id. A node of 3.4.0 sends neither of these two.
     """
 
     cause: str
@@ -97,6 +100,8 @@ class FailedTasks(msgspec.Struct):
     first_at: str
     latest: list[tuple[str, str, str]]
     has_older: bool = False
+    latest_error: str = ""
+    labels: dict[str, str] = {}
 
 
 class SummarizeFailures(TaskSearch[list[FailedTasks]], name="failures", kw_only=True):
@@ -310,14 +315,17 @@ def _merge_failures(parts: list[FailedTasks]) -> FailureGroup:
     """Merge what the nodes have found for one cause."""
     errors = {error for part in parts for error in part.errors}
     latest = heapq.nlargest(MAX_FAILURE_EXAMPLES, (task for part in parts for task in part.latest))
+    newest = max(parts, key=lambda part: max(part.latest))
+    labels = {task_id: label for part in parts for task_id, label in part.labels.items()}
     return FailureGroup(
         cause=parts[0].cause if len(errors) > 1 else min(errors),
-        summary=describe_similar_errors(errors) if len(errors) > 1 else "",
+        summary=describe_similar_errors(errors, newest.latest_error) if len(errors) > 1 else "",
         count=sum(part.count for part in parts),
         first_at=min(part.first_at for part in parts),
         last_at=latest[0][0],
         tasks={task_id: name for _, task_id, name in latest},
         hosts=sorted({host for part in parts for host in part.hosts}),
+        labels={task_id: labels[task_id] for _, task_id, _ in latest[:MAX_FAILURE_LABELS] if task_id in labels},
     )
 
 
@@ -403,11 +411,14 @@ class _FailureTally:
         self._hosts: set[str] = set()
         self._first_at = "~"  # it sorts after every time
         self._latest: list[tuple[str, str, str]] = []
+        self._newest = ("", "", "")
+        """The time, the id and the error of the task that failed last."""
 
     def add(self, failure: Failure, id_prefix: str, indices: BitMap, name: str | None) -> None:
         self._count += len(indices)
         self._first_at = min(self._first_at, failure.at)
         self._hosts.add(failure.host)
+        self._newest = max(self._newest, (failure.at, f"{id_prefix}{indices.max():03x}", failure.error))
         if failure.error not in self._errors:
             errors = [*self._errors, failure.error]
             self._errors = [min(errors), max(errors)]
@@ -424,7 +435,10 @@ class _FailureTally:
 
     def summarize(self) -> FailedTasks:
         hosts = sorted(self._hosts - {""})
-        return FailedTasks(self._cause, self._count, self._errors, hosts, self._first_at, self._latest)
+        _, _, error = self._newest
+        return FailedTasks(
+            self._cause, self._count, self._errors, hosts, self._first_at, self._latest, latest_error=error
+        )
 
 
 class SlotSearch:
@@ -572,7 +586,20 @@ class SlotSearch:
     async def summarize_failures(self, call: SummarizeFailures) -> list[FailedTasks]:
         tallies: dict[str, _FailureTally] = {}
         has_older = any(await run_paced(self._tally_failures(call, tallies)))
-        return [msgspec.structs.replace(tally.summarize(), has_older=has_older) for tally in tallies.values()]
+        parts = [msgspec.structs.replace(tally.summarize(), has_older=has_older) for tally in tallies.values()]
+        await run_paced(self._add_labels(parts))
+        return parts
+
+    def _add_labels(self, parts: list[FailedTasks]) -> Iterator[None]:
+        """Fill in the `labels` of each part, and yield wherever other work may run."""
+        for part in parts:
+            for _, task_id, name in heapq.nlargest(MAX_FAILURE_LABELS, part.latest):
+                task = parse_task_id(task_id)
+                if task is None or name != task_id:
+                    continue
+                for reader in self._iter_readers(task.slot, task.submission, [task.task_index], read_wall_ms()):
+                    part.labels[task_id] = build_label(reader.effective.spec)
+                yield
 
     def _tally_failures(self, search: TaskSearch[Any], tallies: dict[str, _FailureTally]) -> Iterator[bool | None]:
         """Yield None wherever other work may run, and at last True if `MAX_SUMMARIZED_ITEMS` has ended the search."""
@@ -632,6 +659,8 @@ class SlotSearch:
 def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str]) -> BitMap:
     """Apply the filters to the tasks of a submission. Do not change the result."""
     if search.batch and rows.batch != search.batch:
+        return BitMap()
+    if search.batched not in (None, bool(rows.batch)):
         return BitMap()
 
     selected = rows.tasks

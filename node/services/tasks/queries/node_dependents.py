@@ -21,6 +21,7 @@ from node.core.task_view import TaskReader
 from node.problems import build_not_found
 from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.queries.listing import ITEMS_PER_YIELD, SlotSearch, TaskLists
+from node.spec.endpoints import build_label
 from node.spec.functions import DIGEST_MARK
 
 MAX_DEPENDENTS = 200
@@ -67,7 +68,13 @@ class DependentTasks:
                 if needs := self._list_needs(reader, call.node):
                     submission = reader.submission
                     tasks.append(
-                        DependentTask(id=str(reader.id), name=submission.name, tenant=submission.tenant, needs=needs)
+                        DependentTask(
+                            id=str(reader.id),
+                            name=submission.name,
+                            tenant=submission.tenant,
+                            needs=needs,
+                            label=build_label(reader.effective.spec),
+                        )
                     )
             if count % ITEMS_PER_YIELD == 0:
                 await asyncio.sleep(0)

@@ -169,7 +169,7 @@ class StreamLists:
 
         Args:
             search: Words that must all occur in the name of the table, of its task, its source or its sinks.
-            task: The task name. `*` matches any text, as in `feed-*`.
+            task: The task name. `*` matches any text, as in `feed-*`. Without it, the tasks of batches are left out.
             tone: Only tables with this tone.
             sort: status: problems first; age: the oldest data first.
             status: Only tables with this status, such as `failed`.
@@ -182,6 +182,7 @@ class StreamLists:
             limit=end,
             tenant=tenant,
             name=task or None,
+            batched=None if task else False,
             words=search.lower().split(),
             tone=tone,
             status=status,
@@ -288,6 +289,7 @@ def _summarize_streams(task: Task, streams: list[StreamDetail], registry: Regist
                 name=stream.name,
                 task=task.id,
                 task_name=task.name,
+                task_label=task.label,
                 tenant=task.tenant,
                 source=replace(source, objects=name),
                 sinks=[_fill_endpoint(sink, stream.label or name) for sink in templates],
