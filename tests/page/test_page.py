@@ -46,13 +46,14 @@ async def create_example_tasks(node: RunningNode) -> None:
     async with AsyncClient([node.url]) as client:
         for task_spec in (make_spec("good", "good.csv"), aside):
             await wait_for_task(client, (await client.submit_task(task_spec)).id)
-        for name, file in (("hostile", HOSTILE_FILE_NAME), ("gone", "planes-of-2013.csv")):
+        # The hostile one fails last, so that the summary of their cause quotes it.
+        for name, file in (("gone", "planes-of-2013.csv"), ("hostile", HOSTILE_FILE_NAME)):
             task = await client.submit_task(make_spec(name, file, schedule="0 0 1 1 *"))
             (node.root / file).unlink()
             await client.control_task(task.id, "run")
-        async with asyncio.timeout(HANG_TIMEOUT):
-            while len((await client.list_tasks(last_run="failed")).items) < 2:
-                await asyncio.sleep(0.05)
+            async with asyncio.timeout(HANG_TIMEOUT):
+                while not (await client.list_tasks(name=name, last_run="failed")).items:
+                    await asyncio.sleep(0.05)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
