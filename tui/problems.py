@@ -183,7 +183,7 @@ def _describe_group(group: AlertGroup) -> Problem:
     if group.count > 1:
         title = f"{format_count(group.count, noun)} {plural}"
     else:
-        title = f"{'A task' if first.name == first.task else first.name} {singular}"
+        title = f"{first.label or first.name} {singular}"
 
     link = None
     if group.count > 1 and group.rule == "failed":

@@ -58,7 +58,7 @@ def build_failure_table(groups: Sequence[FailureGroup], now: float) -> PageConte
     def build_row(group: FailureGroup) -> PageRow:
         count = group.count or len(group.tasks)
         error = group.summary or group.cause
-        names = [name for task, name in group.tasks.items() if name and name != task]
+        names = [name for task, name in (group.tasks | group.labels).items() if name and name != task]
         cells = (
             render_plain(f"{count:,}", "bad"),
             render_plain(format_clock_time(parse_time(group.last_at), now)),

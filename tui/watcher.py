@@ -303,12 +303,12 @@ class MeshWatcher:
                 left = max(left, wanted // 2)
             cursor = None
             while left > 0:
-                page = await self._list_tasks(
-                    ui, state=group, name=name, sort=sort, limit=min(PAGE_SIZE, left), cursor=cursor
-                )
+                limit = min(PAGE_SIZE, left)
+                page = await self._list_tasks(ui, state=group, name=name, sort=sort, limit=limit, cursor=cursor)
                 pages.append(page)
                 cursor = page.next
-                left = left - len(page.items) if cursor else 0
+                # Beside a node of version 3.4.0, a page may be short. Filling it could mean reading a whole batch.
+                left = left - limit if cursor else 0
         return pages
 
     async def _list_tasks(self, ui: UiState, **query: Any) -> TaskPage:
