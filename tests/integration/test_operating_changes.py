@@ -16,7 +16,7 @@ from node.cli.tasks.show import format_task
 from tests.scenarios.mesh import wait_until
 from tests.support.mesh_settings import change_settings
 from tests.support.postgresql_replication import Replication, start_replication
-from tui.view import build_task_row
+from tui.rows import describe_task
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v int); INSERT INTO {name} VALUES (1, 1);" for name in "ab")
@@ -130,7 +130,7 @@ async def test_a_paused_task_shows_its_tables_and_raises_an_alert(task: Replicat
     await task.change_source("INSERT INTO a SELECT generate_series(100, 50000)")
     grown = await wait_for_task(task, lambda now: now.changes and (now.changes.lag_bytes or 0) > 2_000_000)
     assert re.search(r"keeps [\d,]{9,} bytes of log", format_task(grown, {}))
-    assert re.match(r"lag .+, .+ bytes, .*stopped", build_task_row(grown, {}).note)
+    assert re.match(r"lag .+, .+ bytes, .*stopped", describe_task(grown))
 
 
 async def test_a_slot_is_noticed_before_the_first_checkpoint(task: Replication) -> None:

@@ -22,8 +22,10 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import read_published_jsonl
 from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_for_end, wait_until
+from tests.support.live_view import render_small
 from tests.support.waiting import HANG_TIMEOUT
-from tui.view import build_task_row
+from tests.tui.shapes import make_snapshot
+from tui.ui import UiState
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
@@ -382,8 +384,9 @@ async def test_manual_steps_run_only_when_asked_and_show_no_source(
 
     task = await client.get_task("mark")
     assert (task.status, task.warnings, task.next_run_at, task.source) == ("healthy", [], None, None)
-    row = build_task_row(task, {})
-    assert (row.route, row.records) == ("SQL on marks", "-")
+    top = render_small(make_snapshot(task=task), UiState(screen="task", ref=task.id))
+    assert "\nsteps SQL on marks\n" in top
+    assert "\nrows " not in top
     assert "SQL on marks" in await collect("show mark")
     for line in ("list", "show mark --spec --runs --shards", "why mark", "logs mark", "task report mark", "alert list"):
         await collect(line)

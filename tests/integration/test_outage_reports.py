@@ -1,6 +1,7 @@
 """A tenant's batch waits for its API on a real node, and every view says why."""
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from tests.support.command_line import Capture, run_cli
 from tests.support.expired_tokens import COMMAND, expire_token, open_api
 from tests.support.live_view import render_small
 from tests.support.waiting import wait_until
-from tui.view import TaskBatchRef, UiState
+from tui.ui import TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
 
 pytestmark = pytest.mark.slow
@@ -50,7 +51,7 @@ async def test_an_expired_token_is_reported_until_it_is_replaced(
             watcher = MeshWatcher(api.client, lambda: 100.0)
             await watcher.refresh_snapshot(ui, rows=24)
             top = " ".join(render_small(watcher.snapshot, ui).replace("│", "").split())
-            assert "eta 0:" not in top
+            assert not re.search(r"\d (s|min|h|d) left", top)
             tasks = await api.fetch("/v1/tasks?state=pending", api.token)
             health = await api.fetch("/v1/health", api.token)
             assert '"state":"failing"' in health

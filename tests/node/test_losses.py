@@ -31,8 +31,9 @@ from state.commands import Pause
 from tests.node.running import RunningNode, module_node
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.lakes.formats import FORMATS
-from tui.view import ControlCommand
-from tui.watcher import MeshWatcher
+from tui.actions import send_command
+from tui.snapshot import Snapshot
+from tui.ui import ControlCommand
 
 __all__ = ["module_node"]
 
@@ -494,11 +495,10 @@ async def test_dead_letters_are_not_deleted_unasked(shop: Shop, node: RunningNod
         with pytest.raises(Unconfirmed, match="dead letters"):
             attempt()
     async with Client(node.url) as client:
-        watcher = MeshWatcher(client, lambda: 0.0)
-        _, waiting = await watcher.send_command(ControlCommand("delete", (shop.name,)))
+        _, waiting = await send_command(client, ControlCommand("delete", (shop.name,)), Snapshot())
         assert waiting is not None
         assert "never be delivered (1 row)" in waiting.losses
-        assert await watcher.send_command(waiting) == (f"{shop.name}: deleted", None)
+        assert await send_command(client, waiting, Snapshot()) == (f"{shop.name}: deleted", None)
 
 
 def test_a_site_counts_if_it_has_a_backlog_or_is_out_of_reach() -> None:

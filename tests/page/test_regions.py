@@ -18,8 +18,10 @@ from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_t
 from tests.scenarios.mesh import Node, fetch_cluster, wait_until
 from tests.scenarios.rights import needs_networks
 from tests.support.hostile_text import XSS_PAYLOAD
+from tests.support.live_view import list_page_texts
 from tests.support.regions import RegionMesh, make_slow_spec, write_source
-from tui.pages import MESH_PAGES
+from tui.ui import Page, UiState
+from tui.watcher import MeshWatcher
 
 REGIONS = {"berlin": "eu", "paris": "eu", "boston": "us", "denver": "us"}
 COMMAND = Path(sys.executable).with_name("collect")
@@ -131,7 +133,7 @@ async def check_unreachable_region(tab: BrowserTab, node: Node) -> None:
     cluster = await run_collect(node, "cluster")
     assert re.search(r"^us +unreachable +0 of 2 answer .* its tasks ", cluster, re.MULTILINE)
     top = await run_collect(node, "top", "--once")
-    assert "us unreachable" in top
+    assert re.search(r"us (is )?unreachable", top)
     for output in (cluster, top):
         assert re.search(r"boston +unreachable", output)
 
@@ -184,9 +186,11 @@ async def check_conflicts_in_terminal(node: Node) -> None:
     assert "collect access revoke" in cluster
     assert "and 2 more; `collect cluster --conflicts` lists all" in cluster
     assert len((await run_collect(node, "cluster", "--conflicts", "-o", "csv")).splitlines()) == 1 + 5
-    assert "5 conflicts (:conflicts)" in await run_collect(node, "top", "--once")
+    assert re.search("5 changes lost in a merge|5 conflicts", await run_collect(node, "top", "--once"))
     async with node.open_client() as client:
-        check_conflict_list("\n".join(await MESH_PAGES["conflicts"](client, "")))
+        watcher = MeshWatcher(client, lambda: 100.0)
+        await watcher.refresh_snapshot(UiState(page=Page("conflicts")))
+        check_conflict_list("\n".join(list_page_texts(watcher.snapshot)))
 
 
 async def check_tenant_view(tab: BrowserTab) -> None:

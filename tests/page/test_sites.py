@@ -1,11 +1,9 @@
 """A real site in every view: the page, `collect top`, metrics and alerts. With PICTURES=FOLDER it saves pictures."""
 
-import io
 import time
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
@@ -15,9 +13,8 @@ from tests.node.sites.main.caller import build_task, join_site
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 from tests.support.hostile_text import HOSTILE
-from tui.frame import render_frame
-from tui.keys import handle_key
-from tui.view import ControlCommand, UiState
+from tests.support.live_view import press_keys, render_text
+from tui.ui import UiState
 from tui.watcher import MeshWatcher
 
 
@@ -108,20 +105,14 @@ async def show_stopped_tables(tab: BrowserTab, mesh: SiteMesh) -> None:
 
 
 async def use_top(client: AsyncClient, mesh: SiteMesh) -> None:
-    watcher, ui = MeshWatcher(client, time.monotonic), UiState()
+    watcher, ui = MeshWatcher(client, lambda: 100.0), UiState()
 
     async def press(*keys: str) -> str:
         nonlocal ui
-        for key in keys:
-            await watcher.refresh_snapshot(ui, rows=10)
-            ui, command = handle_key(ui, key, watcher.snapshot)
-            if isinstance(command, ControlCommand):
-                await watcher.control_tasks(command.action, *command.refs, site=command.site)
-        await watcher.refresh_snapshot(ui, rows=10)
-        Console(file=(screen := io.StringIO()), width=130).print(render_frame(watcher.snapshot, ui, 0, 24))
-        return screen.getvalue()
+        ui = await press_keys(watcher, ui, *keys)
+        return render_text(watcher.snapshot, ui, width=130, height=30)
 
-    assert "3 sites (:sites)" in await press()
+    assert " Sites " in (await press()).splitlines()[0]
     assert "3 sites: 1 blocked, 1 invited, 1 " in await press(":", "s", "enter")
     assert "[bold red]<img" in await press("enter")
     assert "48,200" in await press("esc", "esc", "enter")

@@ -240,7 +240,7 @@ def check_client() -> None:
     Path("task.json").write_text(json.dumps(task))
     run_collect("submit", "task.json", "--wait", "--url", url)
     assert "succeeded" in run_collect("show", "remote", "--url", url)
-    assert "1/1 nodes" in run_collect("top", "--once", "--url", url)
+    assert "1 of 1 node up" in run_collect("top", "--once", "--url", url)
     with collect_node.Client(url) as client:
         assert [each.state for each in client.iter_tasks()] == ["succeeded"]
 

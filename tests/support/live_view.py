@@ -1,26 +1,60 @@
 """Renders the view of `collect top` as text, and types keys into it."""
 
-import io
 from collections.abc import Sequence
 
-from rich.console import Console
+from msgspec.structs import replace
 
+from collect_node.schema.tasks import Task
 from tests.tui.shapes import make_snapshot
-from tui.frame import render_frame
-from tui.keys import handle_key
-from tui.view import Snapshot, Tab, UiState
+from tui.actions import send_command
+from tui.draw.frame import draw_frame
+from tui.draw.header import MeshTab
+from tui.draw.scene import Scene
+from tui.draw.theme import Terminal
+from tui.keys import Quit, handle_key
+from tui.rows import name_task
+from tui.snapshot import Snapshot
+from tui.ui import UiState
+from tui.watcher import MeshWatcher
+from tui.work import list_work
 
 SNAPSHOT = make_snapshot()
 
 
 def render_lines(
-    state: Snapshot, looking: UiState, *, height: int = 40, width: int = 140, several: Sequence[Tab] = ()
+    state: Snapshot,
+    looking: UiState,
+    *,
+    height: int = 40,
+    width: int = 140,
+    several: Sequence[MeshTab] = (),
+    now: float = 101.0,
 ) -> list[str]:
-    console = Console(file=io.StringIO(), width=width, height=height, force_terminal=False)
-    console.print(render_frame(state, looking, 101.0, height, several))
-    text = console.file
-    assert isinstance(text, io.StringIO)
-    return text.getvalue().splitlines()
+    """Return the lines of the screen. `now` is the time on the watcher's clock."""
+    frame = draw_frame(Scene(state, looking, now, Terminal()), width, height, several)
+    return [line.plain for line in frame.lines]
+
+
+def render_text(snapshot: Snapshot, ui: UiState, *, width: int = 140, height: int = 40, now: float = 101.0) -> str:
+    """Return the screen without the sides of its frames, and with single spaces between words."""
+    lines = render_lines(snapshot, ui, width=width, height=height, now=now)
+    return "\n".join(" ".join(line.replace("│", " ").split()) for line in lines)
+
+
+def render_small(snapshot: Snapshot, ui: UiState) -> str:
+    return render_text(snapshot, ui, width=80, height=24)
+
+
+def list_work_names(snapshot: Snapshot, ui: UiState) -> list[str]:
+    """List the names of the batches and tasks on the screen, in their order."""
+    return [name_task(item) if isinstance(item, Task) else item.name for item in list_work(snapshot, ui)]
+
+
+def list_page_texts(snapshot: Snapshot) -> list[str]:
+    """List the lines of the open page, or its rows with their details, as if the screen had room for all."""
+    content = snapshot.content
+    rows = [" ".join([*(cell.plain for cell in row.cells), row.detail]) for row in content.rows]
+    return rows or [line.plain for line in content.lines]
 
 
 def type_keys(looking: UiState, *names: str, state: Snapshot = SNAPSHOT) -> UiState:
@@ -30,5 +64,15 @@ def type_keys(looking: UiState, *names: str, state: Snapshot = SNAPSHOT) -> UiSt
     return looking
 
 
-def render_small(snapshot: Snapshot, ui: UiState) -> str:
-    return "\n".join(" ".join(line.split()) for line in render_lines(snapshot, ui, width=80, height=24))
+async def press_keys(watcher: MeshWatcher, ui: UiState, *keys: str) -> UiState:
+    """Press the keys as the live view would: send each confirmed command, and fetch what the screen then shows."""
+    await watcher.refresh_snapshot(ui, rows=24)
+    for key in keys:
+        ui, command = handle_key(ui, key, watcher.snapshot)
+        assert not isinstance(command, Quit)
+        if command is not None:
+            outcome = await send_command(watcher.client, command, watcher.snapshot)
+            ui = replace(ui, message=outcome.message, unconfirmed=outcome.waiting)
+        await watcher.refresh_snapshot(ui, rows=24)
+        assert watcher.snapshot.trouble is None
+    return ui

@@ -173,7 +173,7 @@ def check_collection(commands: Path, work: Path, client_python: Path | None = No
     try:
         url = wait_for_address(node, log)
         run_command(commands / "collect", "submit", "--wait", "--url", url, "task.json", cwd=work, **user)
-        assert "1/1 nodes" in run_command(commands / "collect", "top", "--once", "--url", url, cwd=work, **user)
+        assert "1 of 1 node up" in run_command(commands / "collect", "top", "--once", "--url", url, cwd=work, **user)
         if client_python:
             assert run_command(client_python, "-I", "-c", USE_CLIENT, url, cwd=work) == f"succeeded\n{ROWS}\n"
         for path, part in (("/", "/page/app.js"), ("/page/app.js", "import")):

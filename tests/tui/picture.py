@@ -106,7 +106,10 @@ async def test_top_shows_an_unreachable_region_and_the_conflicts_of_a_merge(tmp_
         await mesh.wait_for_view(oslo, mesh.nodes_in("oslo"))
 
     async with mesh, oslo.open_client() as here, lima.open_client() as there, watch_node(oslo) as top:
-        for client, names in ((here, ("orders-backfill", "sensor-archive", "customers")), (there, ("clicks", "ad-spend"))):
+        for client, names in (
+            (here, ("orders-backfill", "sensor-archive", "customers")),
+            (there, ("clicks", "ad-spend")),
+        ):
             for name in names:
                 await client.submit_task(make_endless_task(name))
         await asyncio.sleep(BUSY_SECONDS / 4)

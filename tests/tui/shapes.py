@@ -2,9 +2,11 @@
 
 from typing import Any
 
-from collect_node.schema.cluster import Cluster, Node
+from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
 from collect_node.schema.tasks import RecordCounts, Run, Shard, Task
-from tui.view import Snapshot
+from tui.events import Entry, EventLog
+from tui.formats import parse_time
+from tui.snapshot import Snapshot
 
 
 def make_node(name: str, **overrides: Any) -> Node:
@@ -24,7 +26,7 @@ def make_node(name: str, **overrides: Any) -> Node:
     return Node(**{**base, **overrides})
 
 
-def make_cluster(**overrides: Any) -> Cluster:
+def make_cluster(**overrides: Any) -> MeshOverview:
     base: dict[str, Any] = {
         "id": "mesh",
         "node": "id-n1",
@@ -34,9 +36,17 @@ def make_cluster(**overrides: Any) -> Cluster:
         "tasks_per_s": 10.0,
         "records_per_s": 120_000.0,
         "backlog": 600,
+        "history": [0.0, 50.0, 100.0],
+        "history_step": 5.0,
         "as_of": "2026-01-01T00:00:00Z",
     }
-    return Cluster(**{**base, **overrides})
+    return MeshOverview(**{**base, **overrides})
+
+
+def make_health(warnings: list[str]) -> MeshHealth:
+    """Return the health of a mesh whose services have these warnings."""
+    concerns = [Concern(id=f"warning {number}", what=text) for number, text in enumerate(warnings)]
+    return MeshHealth(state="degraded", summary="", concerns=concerns)
 
 
 def make_task(key: str, state: str = "running", **overrides: Any) -> Task:
@@ -95,9 +105,9 @@ def make_snapshot(**overrides: Any) -> Snapshot:
             make_task("flights", "failed", reason="no such file"),
             make_task("planes", "paused"),
         ),
-        "events": ("task local-weather running",),
-        "history": (0.0, 50.0, 100.0),
-        "fetched": 100.0,
+        "tasks_of": (None, None),
+        "events": EventLog((Entry(parse_time("2026-01-01T00:00:00Z"), "good", "weather succeeded again."),)),
+        "fetched": dict.fromkeys(("overview", "tasks", "batches", "limits", "details"), 100.0),
         "url": "http://127.0.0.1:8700",
     }
     return Snapshot(**{**base, **overrides})

@@ -24,7 +24,12 @@ MARGIN = 10
 DARK = TerminalTheme((13, 15, 20), (231, 233, 239), [MONOKAI.ansi_colors[number] for number in range(8)])
 LIGHT = DEFAULT_TERMINAL_THEME
 _HORIZONTAL, _VERTICAL = (0, 0.47, 1, 0.06), (0.45, 0, 0.11, 1)
-_LEFT, _RIGHT, _UP, _DOWN = (0, 0.47, 0.56, 0.06), (0.45, 0.47, 0.55, 0.06), (0.45, 0, 0.11, 0.5), (0.45, 0.5, 0.11, 0.5)
+_LEFT, _RIGHT, _UP, _DOWN = (
+    (0, 0.47, 0.56, 0.06),
+    (0.45, 0.47, 0.55, 0.06),
+    (0.45, 0, 0.11, 0.5),
+    (0.45, 0.5, 0.11, 0.5),
+)
 SHAPES: dict[str, list[tuple[float, float, float, float]]] = {
     **{block: [(0, 1 - eighths / 8, 1, eighths / 8)] for eighths, block in enumerate(BLOCKS) if eighths},
     "▀": [(0, 0, 1, 0.5)],

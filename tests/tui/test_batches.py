@@ -1,5 +1,6 @@
 """Batches, rate keys and causes of failures in the live view: on the screen, under the keys, and on a real node."""
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -10,14 +11,15 @@ from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatu
 from collect_node.schema.cluster import ResourceUse
 from tests.scenarios.mesh import wait_until
 from tests.support.live_batches import open_shop
-from tests.support.live_view import render_lines, render_small, type_keys
-from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
+from tests.support.live_view import list_work_names, press_keys, render_lines, render_small, render_text, type_keys
+from tests.tui.shapes import make_cluster, make_health, make_node, make_snapshot, make_task
 from tui.keys import handle_key
-from tui.view import TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
+from tui.ui import BulkCommand, TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
 
 IMPORT = TaskBatchRef("default", "import")
-ON_BATCHES = UiState(focus="batches")
+ON_BATCHES = UiState()
+"""The list of work has the focus at the start, and running batches are its first rows."""
 
 
 def make_batch(name: str = "import", **overrides: Any) -> BatchStatus:
@@ -44,17 +46,22 @@ def make_rate_key(name: str) -> ResourceUse:
 
 SNAPSHOT = make_snapshot(
     batches=(make_batch(),),
-    rate_keys=(make_rate_key("shop"),),
+    limits=(make_rate_key("shop"),),
     tasks=(make_task("a", "failed", name=None, label="shop.example/items/7", batch="import", reason="HTTP 404"),),
 )
 
 
 def test_a_small_screen_shows_batches_rate_keys_causes_and_what_a_task_fetches() -> None:
     text = render_small(SNAPSHOT, UiState())
-    assert "import running ━━────── 25% 12,500/50,000 40 250/s 0:02:30" in text
-    assert "rate key shop: 37,460 tasks waiting, 49 of 50 requests/s" in text
-    assert "33 failed HTTP 404\n7 failed timed out" in text
-    assert "shop.example/items/7 failed HTTP 404" in text
+    assert re.search(r"import batch . running \S+ 25% 2 min left", text)
+    assert "40 tasks of import have failed 33 like this: HTTP 404" in text
+    assert "shop.example" not in text, "the row of the batch stands for its tasks"
+    assert re.search(r"shop \S+ 49 of 50 requests/s 37,460", render_text(SNAPSHOT, UiState()))
+
+    text = render_small(replace(SNAPSHOT, tasks_of=(IMPORT, None)), type_keys(ON_BATCHES, "enter", state=SNAPSHOT))
+    assert "12,500 of 50,000 ended 250 tasks/s" in text
+    assert "33 HTTP 404\n7 timed out" in text
+    assert re.search(r"shop.example/items/7 . failed HTTP 404", text)
 
 
 def test_a_mesh_without_batches_shows_nothing_of_them() -> None:
@@ -69,8 +76,8 @@ def test_incomplete_counts_never_look_finished() -> None:
     for ui in (UiState(), type_keys(ON_BATCHES, "enter", state=snapshot)):
         text = render_small(snapshot, ui)
         assert "counts are incomplete" in text
-        assert "9/9+" in text
         assert "100%" not in text
+    assert "9 of 9+ ended" in text
 
 
 @pytest.mark.parametrize("warnings", [0, 4])
@@ -79,27 +86,29 @@ def test_many_batches_fit_a_small_screen(keys: tuple[str, ...], warnings: int) -
     failures = [BatchFailure(cause=f"{n} " + "long " * 50, tasks=1, example="a") for n in range(20)]
     snapshot = replace(
         SNAPSHOT,
-        cluster=make_cluster(nodes=[make_node(f"n{n}") for n in range(9)], warnings=["w"] * warnings, sites=1),
+        cluster=make_cluster(
+            nodes=[make_node(f"n{n}") for n in range(9)], health=make_health(["w"] * warnings), sites=1
+        ),
         batches=tuple(make_batch(f"{n}-" + "x" * 60, failures=failures) for n in range(40)),
-        rate_keys=tuple(make_rate_key(f"key{n}") for n in range(9)),
+        limits=tuple(make_rate_key(f"key{n}") for n in range(9)),
     )
     lines = render_lines(snapshot, type_keys(ON_BATCHES, *keys, state=snapshot), width=80, height=24)
     assert len(lines) <= 24
-    assert keys == ("?",) or "12,500/50,000" in "".join(lines)
+    assert keys == ("?",) or " 25%" in "".join(lines)
 
 
 @pytest.mark.parametrize(
     ("keys", "command"),
     [
-        (["p"], TaskBatchCommand("pause", IMPORT, 37_500)),
-        (["r"], TaskBatchCommand("retry", IMPORT, 40)),
-        (["enter", "r"], TaskBatchCommand("retry", IMPORT, 40)),
-        (["enter", "down", "down", "r"], TaskBatchCommand("retry", IMPORT, 7, "timed out")),
-        (["enter", "down", "p"], TaskBatchCommand("pause", IMPORT, 37_500)),
-        (["b", "d"], TaskBatchCommand("delete", IMPORT, 50_000)),
+        (["p"], BulkCommand("pause", IMPORT, 37_500)),
+        (["r"], BulkCommand("retry", IMPORT, 40)),
+        (["enter", "r"], BulkCommand("retry", IMPORT, 40)),
+        (["enter", "down", "down", "r"], BulkCommand("retry", IMPORT, 7, "timed out")),
+        (["enter", "down", "p"], BulkCommand("pause", IMPORT, 37_500)),
+        (["b", "d"], BulkCommand("delete", IMPORT, 50_000)),
     ],
 )
-def test_keys_ask_before_they_steer_a_batch(keys: list[str], command: TaskBatchCommand) -> None:
+def test_keys_ask_before_they_steer_a_batch(keys: list[str], command: BulkCommand) -> None:
     assert type_keys(ON_BATCHES, *keys, state=SNAPSHOT).unconfirmed == command
     assert type_keys(replace(ON_BATCHES, readonly=True), *keys, state=SNAPSHOT).unconfirmed is None
 
@@ -108,24 +117,13 @@ def test_esc_retraces_the_way_from_a_batch_to_a_task() -> None:
     snapshot = replace(SNAPSHOT, batches=(make_batch("other"), make_batch()))
     start = type_keys(UiState(), "b", "down", state=snapshot)
     on_cause = type_keys(start, "enter", "down", "enter", state=snapshot)
-    assert not build_task_rows(snapshot, on_cause), "these tasks were fetched for another list"
+    assert not list_work_names(snapshot, on_cause), "these tasks were fetched for another list"
 
     snapshot = replace(snapshot, tasks_of=(IMPORT, "HTTP …"))
     assert type_keys(on_cause, "enter", state=snapshot).ref == "local-a"
     assert type_keys(on_cause, "enter", "esc", state=snapshot) == on_cause
     back = type_keys(on_cause, "esc", "esc", state=snapshot)
     assert (back.screen, back.cursor, back.task_scope) == ("batches", 1, (None, None))
-
-
-async def press(watcher: MeshWatcher, ui: UiState, *keys: str) -> UiState:
-    """Press the keys as the live view would, with a fetch after each."""
-    for key in keys:
-        ui, command = handle_key(ui, key, watcher.snapshot)
-        if isinstance(command, TaskBatchCommand):
-            ui = replace(ui, message=(await watcher.send_command(command))[0])
-        await watcher.refresh_snapshot(ui, rows=24)
-        assert watcher.snapshot.trouble is None
-    return ui
 
 
 @pytest.mark.costly
@@ -136,25 +134,23 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *,
 
         async def has_backlog() -> bool:
             await watcher.refresh_snapshot(ON_BATCHES, rows=24)
-            return bool(watcher.snapshot.rate_keys)
+            return any(limit.backlog for limit in watcher.snapshot.limits)
 
         await wait_until(has_backlog, "tasks wait for the key")
-        assert "rate key sales:shop: " in render_small(watcher.snapshot, ON_BATCHES)
+        limits = await press_keys(watcher, ON_BATCHES, *":limits", "enter")
+        assert re.search(r"sales:shop .* requests/min \d+", render_small(watcher.snapshot, limits))
 
-        await press(watcher, ON_BATCHES, "p", "y")
+        await press_keys(watcher, ON_BATCHES, "p", "y")
         assert (await shop.client.get_batch("slow")).tasks["paused"] >= 30
-        await press(watcher, ON_BATCHES, "r", "y")
+        await press_keys(watcher, ON_BATCHES, "r", "y")
         assert "paused" not in (await shop.client.get_batch("slow")).tasks
 
-        ui = await press(watcher, ON_BATCHES, "down", "enter", "down", "enter")
-        assert sorted(row.name.partition("/")[2] for row in build_task_rows(watcher.snapshot, ui)) == [
-            "gone/1",
-            "gone/2",
-        ]
-        assert "/gone/2 failed 404 Not Found" in render_small(watcher.snapshot, ui)
+        ui = await press_keys(watcher, ON_BATCHES, "down", "enter", "down", "enter")
+        assert sorted(name.partition("/")[2] for name in list_work_names(watcher.snapshot, ui)) == ["gone/1", "gone/2"]
+        assert re.search(r"/gone/2 . failed 404 Not Found", render_small(watcher.snapshot, ui))
 
         shop.broken.clear()
-        ui = await press(watcher, ui, "esc", "down", "r", "y")
+        ui = await press_keys(watcher, ui, "esc", "down", "r", "y")
         assert ui.message == "retry items: 2 tasks"
         assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
 
@@ -162,7 +158,7 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *,
 def test_a_retry_does_not_count_tasks_with_only_rejected_rows() -> None:
     mixed = make_batch(tasks={"failed": 38, "partial": 9})
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[mixed]))
-    assert ui.unconfirmed == TaskBatchCommand("retry", IMPORT, 40)
+    assert ui.unconfirmed == BulkCommand("retry", IMPORT, 40)
 
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[make_batch(tasks={"partial": 9}, failures=[])]))
     assert ui.unconfirmed is None
@@ -175,9 +171,9 @@ def test_rejected_rows_and_warnings_are_shown_beside_failures() -> None:
         warnings=[BatchWarning(cause="more", tasks=5, example="a", summary="the API has more")],
     )
     snapshot = replace(SNAPSHOT, batches=(batch,))
-    for ui in (UiState(), type_keys(ON_BATCHES, "enter", state=snapshot)):
-        text = render_small(snapshot, ui)
-        assert "12 rows rejected too long" in text
-        assert "5 warnings the API has more" in text
-        assert "timed out" in text
-        assert len(text.splitlines()) <= 24
+    for keys, failure in (((*":warnings", "enter"), "HTTP 404"), (("enter",), "timed out")):
+        text = render_small(snapshot, type_keys(ON_BATCHES, *keys, state=snapshot))
+        assert "import has rejected 240 rows\ntoo long" in text
+        assert "import has 5 warnings\nthe API has more" in text
+        assert failure in text
+    assert "+2 in :warnings" in render_small(snapshot, UiState())

@@ -1,27 +1,34 @@
 """Every view fits the terminal, shows its data, and does not interpret markup or escape codes in that data."""
 
+import re
+
 import pytest
 
 from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamDetail, TaskEndpoint
-from tests.support.live_view import render_lines
-from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
+from tests.support.live_view import render_lines, render_small, render_text
+from tests.tui.shapes import make_cluster, make_health, make_node, make_shard, make_snapshot, make_task
+from tui.draw.header import MeshTab
+from tui.events import Entry, EventLog
 from tui.keys import handle_key
-from tui.view import ControlCommand, Snapshot, Tab, TextPage, UiState
+from tui.snapshot import Snapshot
+from tui.ui import ControlCommand, Page, UiState
 
 LARGE_SNAPSHOT = make_snapshot(
-    cluster=make_cluster(nodes=[make_node(f"n{i:02d}") for i in range(30)], warnings=["w1", "w2", "w3", "w4"]),
+    cluster=make_cluster(
+        nodes=[make_node(f"n{i:02d}") for i in range(30)], health=make_health(["w1", "w2", "w3", "w4"])
+    ),
     tasks=tuple(make_task(f"t{i:03d}") for i in range(300)),
     task=make_task("t000", run=Run(id="r1", state="running", shards={"running": 200, "pending": 9000})),
     shards=tuple(make_shard(str(i)) for i in range(200)),
-    events=tuple(f"event {i}" for i in range(50)),
+    events=EventLog(tuple(Entry(0, "quiet", f"event {i}") for i in range(50))),
 )
 VIEW_STATES = [
     UiState(),
     UiState(focus="members", cursor=29),
     UiState(screen="node", ref="id-n00", cursor=299),
     UiState(screen="task", ref="local-t000", cursor=199),
-    UiState(help=True),
-    UiState(page=TextPage("events"), message="long " * 100),
+    UiState(page=Page("help")),
+    UiState(page=Page("events"), message="long " * 100),
     UiState(screen="nodes", focus="members"),
 ]
 
@@ -31,32 +38,34 @@ VIEW_STATES = [
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (140, 30), (200, 60)])
 def test_no_more_lines_than_the_terminal_has(looking: UiState, width: int, height: int) -> None:
     assert len(render_lines(LARGE_SNAPSHOT, looking, width=width, height=height)) <= height
-    several = [Tab(f"{number} a long name of a mesh: 3/3 nodes", False, False) for number in range(1, 20)]
+    several = [MeshTab(number, "a long name of a mesh", LARGE_SNAPSHOT) for number in range(1, 20)]
     assert len(render_lines(LARGE_SNAPSHOT, looking, width=width, height=height, several=several)) <= height
 
 
 def test_the_cluster_view_shows_nodes_rates_tasks_and_events() -> None:
     text = "\n".join(render_lines(make_snapshot(), UiState()))
     for part in (
-        "1/2 nodes",
-        "120.0k rows/s",
+        "1 of 2 nodes up",
+        "120.0k",
         "1 s ago",
         "n1",
         "dead",
         "weather",
         "25%",
-        "1,234/s",
-        "0:01:15",
+        "1,234",
+        "75 s left",
     ):
         assert part in text
-    assert "task local-weather running" in text
+    assert "weather succeeded again." in text
 
 
 def test_a_small_terminal_shows_whole_names_of_many_tasks() -> None:
     names = [f"weather-{number:06d}" for number in range(50)]
-    lines = render_lines(make_snapshot(tasks=tuple(map(make_task, names))), UiState(), height=24, width=80)
+    lines = render_lines(
+        make_snapshot(tasks=tuple(map(make_task, names))), UiState(screen="tasks"), height=24, width=80
+    )
     assert sum(any(name in line for name in names) for line in lines) >= 10
-    assert any("1,234/s" in line and "0:01:15" in line for line in lines)
+    assert any("1,234" in line and "75 s left" in line for line in lines)
 
 
 def test_the_row_under_the_cursor_is_drawn() -> None:
@@ -70,20 +79,22 @@ def test_the_node_view_shows_a_node_or_says_that_it_has_left() -> None:
 
 def test_the_task_view_shows_a_task_or_says_that_it_is_loading() -> None:
     text = "\n".join(render_lines(LARGE_SNAPSHOT, UiState(screen="task", ref="local-t000")))
-    assert "200 running  9,000 pending" in text
+    assert "200 running, 9,000 pending" in text
     assert "asking…" in "\n".join(render_lines(LARGE_SNAPSHOT, UiState(screen="task", ref="other")))
 
 
 def test_the_screen_says_when_no_node_has_answered_yet() -> None:
-    assert "no answer yet" in "\n".join(render_lines(Snapshot(trouble="no node answers"), UiState()))
+    assert "No answer yet" in "\n".join(render_lines(Snapshot(errors={"overview": "no node answers"}), UiState()))
 
 
 def test_questions_and_messages_stand_at_the_bottom() -> None:
-    assert render_lines(make_snapshot(), UiState(unconfirmed=ControlCommand("cancel", ("x",))))[-1].startswith(
-        "cancel x? That ends the schedule."
+    assert (
+        render_lines(make_snapshot(), UiState(unconfirmed=ControlCommand("cancel", ("x",))))[-1]
+        .lstrip()
+        .startswith("cancel x? That ends the schedule.")
     )
-    assert render_lines(make_snapshot(), UiState(typing="ab"))[-1].startswith("/ab")
-    assert render_lines(make_snapshot(), UiState(message="done"))[-1].startswith("done")
+    assert render_lines(make_snapshot(), UiState(typing="ab"))[-1].lstrip().startswith("/ab")
+    assert render_lines(make_snapshot(), UiState(message="done"))[-1].lstrip().startswith("done")
 
 
 def test_markup_and_escape_codes_in_data_are_not_interpreted() -> None:
@@ -101,22 +112,18 @@ def test_a_long_name_hides_no_number_and_no_failure_on_a_small_screen() -> None:
         status="failing",
         next_run_at="2030-01-01T00:00:00Z",
     )
-    lines = render_lines(
-        make_snapshot(tasks=(make_task("long-" * 12 + "end"), failed)), UiState(cursor=1), width=80, height=24
-    )
-    words = " ".join(" ".join(lines).split())
-    assert "-end running ━━────── 25% 4,000 1,234/s 0:01:15" in words
-    assert "shop failing" in words
-    assert "no such file" in lines[22]
+    text = render_small(make_snapshot(tasks=(make_task("long-" * 12 + "end"), failed)), UiState())
+    assert re.search(r"-end . running \S+ 25% 75 s left 1,234", text)
+    assert re.search(r"shop . failing no such file", text)
 
 
-@pytest.mark.parametrize("looking", [UiState(), UiState(screen="task", ref="local-shop")])
+@pytest.mark.parametrize("looking", [UiState(screen="tasks"), UiState(screen="task", ref="local-shop")])
 @pytest.mark.parametrize(("repeats", "end"), [(8, "the-remedy"), (200, "…")])
 def test_a_long_error_is_wrapped(looking: UiState, repeats: int, end: str) -> None:
     task = make_task("shop", reason="the server refuses; " * repeats + "the-remedy")
     lines = render_lines(make_snapshot(tasks=(task,) * 30, task=task), looking, width=80, height=24)
     assert len(lines) == 24
-    assert any(line.rstrip(" │").endswith(end) for line in lines if "running" not in line)
+    assert any(end in line for line in lines if "running" not in line)
 
 
 def test_a_task_shows_its_forecast() -> None:
@@ -129,8 +136,8 @@ def test_a_task_shows_its_forecast() -> None:
     text = "".join(
         render_lines(make_snapshot(task=make_task("a", forecast=forecast)), UiState(screen="task", ref="local-a"))
     )
-    assert "9 (8 to 12) rows in 0:00:05" in text
-    assert "0:00:02 (0:00:01 to 0:00:03)" in text
+    assert "9 (8 to 12) rows in 5 s" in text
+    assert "2 s (1 s to 3 s)" in text
 
 
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (100, 18), (200, 50)])
@@ -141,9 +148,9 @@ def test_a_task_shows_its_source_its_sink_and_its_streams(width: int, height: in
     )
     streams = [StreamDetail(name=f"table{n:02}", state="succeeded", cursor_field="id", cursor=n) for n in range(40)]
     snapshot = make_snapshot(tasks=(task,), task=task, streams=tuple(streams))
-    listing = "\n".join(render_lines(snapshot, UiState(), width=width, height=height))
-    assert ("PostgreSQL shop  Parquet lake" if width == 200 else "PostgreSQL → Parquet") in listing
-    ui = UiState(screen="task", ref=task.id)
+    assert "PostgreSQL → Parquet" in render_text(snapshot, UiState())
+    ui = UiState(screen="task", ref=task.id, focus="shards")
+    assert "PostgreSQL shop → Parquet lake" in render_text(snapshot, ui, width=width, height=height)
     for key in ("tab", "end"):
         ui, _ = handle_key(ui, key, snapshot)
     lines = render_lines(snapshot, ui, width=width, height=height)

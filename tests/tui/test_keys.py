@@ -5,9 +5,10 @@ import pytest
 
 from tests.support.live_view import SNAPSHOT, type_keys
 from tests.tui.shapes import make_shard, make_snapshot, make_task
-from tui.app import parse_keys
+from tui.keyboard import parse_keys
 from tui.keys import Quit, handle_key
-from tui.view import ControlCommand, Snapshot, TextPage, UiState
+from tui.snapshot import Snapshot
+from tui.ui import ControlCommand, Page, UiState
 
 
 def test_arrows_stay_inside_the_list() -> None:
@@ -60,8 +61,8 @@ def test_filter_as_it_is_typed() -> None:
 def test_the_sort_key_cycles_and_any_key_closes_the_help() -> None:
     assert type_keys(UiState(), "s").sort == "name"
     assert type_keys(UiState(), *["s"] * 5).sort == "state"
-    assert type_keys(UiState(), "?").help
-    assert not type_keys(UiState(), "?", "x").help
+    assert type_keys(UiState(), "?").page == Page("help")
+    assert type_keys(UiState(), "?", "x") == UiState()
 
 
 def test_q_quits() -> None:
@@ -77,7 +78,7 @@ def test_actions_are_confirmed(key: str, row: int, action: str) -> None:
     assert asking.unconfirmed is not None
     assert asking.unconfirmed[0] == action
     after, wish = handle_key(asking, "y", SNAPSHOT)
-    assert wish == ControlCommand(action, asking.unconfirmed[1])
+    assert wish == ControlCommand(action, (SNAPSHOT.tasks[row].id,))
     assert after.unconfirmed is None
     assert after.message.endswith("…")
     refused, nothing = handle_key(asking, "n", SNAPSHOT)
@@ -106,11 +107,11 @@ def test_priority_and_rate_keys_ask_for_confirmation(typed: str, action: str) ->
 
 
 def test_commands_and_keys_open_other_views() -> None:
-    assert type_keys(UiState(), *":fa", "enter").page == TextPage("failures")
+    assert type_keys(UiState(), *":fa", "enter").page == Page("failures")
     assert type_keys(UiState(), *":n", "enter", "enter").ref == "id-n1"
     assert type_keys(UiState(), *":tenant sales", "enter").tenant == "sales"
     assert "tasks nodes" in type_keys(UiState(), *":x", "enter").message
-    assert type_keys(UiState(cursor=1), "w", "e").page == TextPage("errors", "local-flights")
+    assert type_keys(UiState(cursor=1), "w", "e").page == Page("errors", "local-flights")
     assert type_keys(UiState(cursor=1), "w", "down", "esc") == UiState(cursor=1)
 
 
@@ -128,7 +129,8 @@ def test_terminal_bytes_are_decoded_to_key_names() -> None:
     assert parse_keys(b"\x1b[A\x1bOBq\r\t\x7f") == ["up", "down", "q", "enter", "tab", "backspace"]
     assert parse_keys(b"\x1b") == ["esc"]
     assert parse_keys(b"\x1b[5~\x01/\x1b[F") == ["pageup", "/", "end"]
-    assert parse_keys(b"\x1b[D\x1bOP\x1b[3~\x1b[[A") == [], "arrow left, F1, Delete, and F1 of a console"
+    assert parse_keys(b"\x1b[D\x1bOC") == ["left", "right"]
+    assert parse_keys(b"\x1bOP\x1b[3~\x1b[[A") == [], "F1, Delete, and F1 of a console"
 
 
 def test_esc_returns_to_the_same_row_and_then_removes_the_filter() -> None:

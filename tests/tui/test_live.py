@@ -17,20 +17,14 @@ from node.service import Service
 from node.services.catalog import SERVICES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
+from tests.support.live_view import list_page_texts, list_work_names, render_lines, render_text
 from tests.support.waiting import HANG_TIMEOUT
+from tui.actions import send_command
+from tui.draw.header import MeshTab
 from tui.keys import handle_key
 from tui.pages import MESH_PAGES, TASK_PAGES
-from tui.view import (
-    ControlCommand,
-    TextPage,
-    UiState,
-    build_header,
-    build_member_rows,
-    build_tab,
-    build_task_rows,
-    format_list_title,
-)
-from tui.watcher import MeshWatcher
+from tui.ui import ControlCommand, Page, UiState
+from tui.watcher import SCROLL_ROWS, MeshWatcher
 
 ENVIRON = {name: os.environ[name] for name in ("PATH", "XDG_STATE_HOME")} | {"COLUMNS": "150"}
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
@@ -65,7 +59,7 @@ def run_tui(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
 def test_once_prints_one_plain_frame_to_a_pipe(node: RunningNode, tmp_path: Path) -> None:
     shown = run_tui("--once", "--url", node.url, cwd=tmp_path)
     assert (shown.returncode, shown.stderr) == (0, "")
-    for part in ("1/1 nodes", "first", "backlog 0", "! one copy only", "0 s ago"):
+    for part in ("1 of 1 node up", "first", "0 pending", "One copy only", "0 s ago"):
         assert part in shown.stdout
     assert "\x1b" not in shown.stdout
 
@@ -82,7 +76,7 @@ def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> 
         node.url,
     ]
     shown = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False)
-    assert "1/1 nodes" in shown.stdout
+    assert "1 of 1 node up" in shown.stdout
 
 
 @pytest.mark.slow
@@ -105,13 +99,13 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
 
     both = run_top("--also", "prod")
     assert (both.returncode, both.stderr) == (0, "")
-    assert both.stdout.count("1 lab: 1/1 nodes, mesh impaired, 1 warning") == 2
-    assert both.stdout.count("2 prod: 1/1 nodes, mesh impaired, 1 warning") == 2
+    assert both.stdout.count("[1 lab] ▲ Mesh needs attention   2 prod ▲ Mesh needs attention") == 1
+    assert both.stdout.count("1 lab ▲ Mesh needs attention   [2 prod] ▲ Mesh needs attention") == 1
     every = run_top("--all")
     assert every.returncode == 4, "one does not answer"
     assert every.stderr.startswith("away: no node answers")
-    assert every.stdout.count("1 lab: 1/1 nodes") == every.stdout.count("2 away: no answer yet") == 2
-    assert "lab:" not in run_top().stdout, "one mesh needs no name"
+    assert every.stdout.count("1 of 1 node up") == every.stdout.count("2 away ✗ No answer yet") == 2
+    assert "1 lab" not in run_top().stdout, "one mesh needs no name"
     wrong = run_top("--also", "nowhere")
     assert (wrong.returncode, "no context 'nowhere'" in wrong.stderr) == (2, True)
 
@@ -139,10 +133,10 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
     terminal, screen = pty.openpty()
     command = [sys.executable, "-P", "-m", "tui", "--url", node.url]
     with subprocess.Popen(command, stdin=screen, stdout=screen, stderr=screen) as view:
-        wait_for_text(terminal, "q quit")
-        os.write(terminal, b"\x1b[D")  # arrow left
+        wait_for_text(terminal, "quit")
+        os.write(terminal, b"\x1bOP")  # F1
         os.write(terminal, b"?")
-        wait_for_text(terminal, "keys")
+        wait_for_text(terminal, "Keys")
         os.write(terminal, b"xq")
         assert view.wait(HANG_TIMEOUT) == 0
     os.close(screen)
@@ -152,22 +146,26 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
 @pytest.mark.costly
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
-        for n in range(6):
-            await client.submit_task({**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 4 + n})
+        for n in range(2 * SCROLL_ROWS):
+            await client.submit_task(
+                {**TASK, "name": f"feed-{n}", "schedule": "0 0 1 1 *", "priority": 9 if n == 5 else 4}
+            )
         done = (await client.submit_task({**TASK, "name": "feed-done"})).id
         await wait_for_task(client, done)
         watcher = MeshWatcher(client, ManualClock())
         await watcher.refresh_snapshot(UiState(sort="priority"), rows=1)
-        assert build_task_rows(watcher.snapshot, UiState(sort="priority"))[0].name == "feed-5"
-        await watcher.refresh_snapshot(UiState(cursor=3), rows=1)
-        assert len(watcher.snapshot.tasks) == 4, "more arrive as the cursor moves down"
+        assert list_work_names(watcher.snapshot, UiState(sort="priority"))[0] == "feed-5"
+        await watcher.refresh_snapshot(UiState(cursor=SCROLL_ROWS), rows=1)
+        assert len(watcher.snapshot.tasks) == SCROLL_ROWS + 1, "more arrive as the cursor moves down"
         looking = UiState(filter="feed-d")
         await watcher.refresh_snapshot(looking, rows=1)
-        assert [row.id for row in build_task_rows(watcher.snapshot, looking)] == [done]
-        assert format_list_title(watcher.snapshot, 1).startswith("tasks  1 of ")
+        assert list_work_names(watcher.snapshot, looking) == ["feed-done"]
+        assert "the first 1 task" in render_text(watcher.snapshot, looking)
         following = asyncio.create_task(watcher.follow_events())
         async with asyncio.timeout(HANG_TIMEOUT):
-            while not any(line.endswith("feed-done  succeeded") for line in watcher.events):  # it ended before
+            while "feed-done wrote " not in render_text(
+                watcher.snapshot, UiState(page=Page("events"))
+            ):  # it ended before
                 await asyncio.sleep(0.05)
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)
@@ -193,20 +191,20 @@ async def test_the_watcher_fails_over_to_another_node(tmp_path: Path) -> None:
             watcher = MeshWatcher(client, clock)
             await client.submit_task({"name": "weather", **TASK})
             await watcher.refresh_snapshot(UiState(), rows=50)
-            assert {row.name for row in build_member_rows(watcher.snapshot)} == {"first", "second"}
-            assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
+            assert {member.name for member in watcher.snapshot.nodes} == {"first", "second"}
+            assert list_work_names(watcher.snapshot, UiState()) == ["weather"]
             first.close()
             clock.now = 101.0
             await watcher.refresh_snapshot(UiState(), rows=50)
             assert (watcher.snapshot.url, watcher.snapshot.trouble) == (second.url, None)
-            assert build_header(watcher.snapshot, clock.now).age == "0 s ago"
+            assert "updated 0 s ago" in render_text(watcher.snapshot, UiState(), now=clock.now)
             second.close()
             clock.now = 110.0
             await watcher.refresh_snapshot(UiState(), rows=50)
-            row = build_header(watcher.snapshot, clock.now)
-            assert (row.age, row.stale) == ("9 s ago", True)
-            assert "no node answers" in row.warnings[0]
-            assert [listed.name for listed in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
+            text = render_text(watcher.snapshot, UiState(), now=clock.now)
+            assert "No answer for 9 s" in text
+            assert "no node answers" in text
+            assert list_work_names(watcher.snapshot, UiState()) == ["weather"]
 
 
 @pytest.mark.costly
@@ -219,13 +217,14 @@ async def test_a_summary_refresh_keeps_the_known_tasks(tmp_path: Path) -> None:
             await watcher.refresh_snapshot(UiState(), rows=50)
             clock.now = 105.0
             await watcher.refresh_snapshot()
-            assert watcher.snapshot.fetched == 105.0
-            assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["weather"]
+            assert watcher.snapshot.fetched["overview"] == 105.0
+            assert list_work_names(watcher.snapshot, UiState()) == ["weather"]
             node.close()
             clock.now = 110.0
             await watcher.refresh_snapshot()
-            mesh_tab = build_tab(2, watcher.name, watcher.snapshot, clock.now, active=False)
-            assert mesh_tab == ("2 lab: 1/1 nodes, mesh impaired, 2 warnings", True, False)
+            tabs = [MeshTab(2, watcher.name, watcher.snapshot)]
+            line = render_lines(watcher.snapshot, UiState(), several=tabs, now=clock.now)[0]
+            assert line.strip() == "2 lab ✗ No answer for 5 s"
 
 
 @pytest.mark.costly
@@ -246,10 +245,14 @@ async def test_a_task_is_opened_and_controlled_from_the_view(node: RunningNode) 
         looking, _ = handle_key(looking, "p", watcher.snapshot)
         looking, wish = handle_key(looking, "y", watcher.snapshot)
         assert isinstance(wish, ControlCommand)
-        assert await watcher.control_tasks(wish.action, *wish.refs) == "slow: paused"
-        assert "no task 'gone'" in await watcher.control_tasks("pause", "gone")
-        assert (await watcher.control_tasks("rate=5/s", task.id, "gone")).startswith("rate=5/s: 1 of 2 tasks; gone: ")
-        await watcher.control_tasks("priority=8", task.id)
+
+        async def control_tasks(action: str, *refs: str) -> str:
+            return (await send_command(client, ControlCommand(action, refs), watcher.snapshot)).message
+
+        assert await control_tasks(wish.action, *wish.refs) == "slow: paused"
+        assert "no task 'gone'" in await control_tasks("pause", "gone")
+        assert (await control_tasks("rate=5/s", task.id, "gone")).startswith("rate=5/s: 1 of 2 tasks; gone: ")
+        await control_tasks("priority=8", task.id)
         changed = await client.get_task(task.id)
         assert (changed.priority, changed.spec["limits"]["rate"]) == (8, 5)
 
@@ -263,9 +266,9 @@ async def test_every_page_has_its_text(node: RunningNode) -> None:
         await client.request("PUT", "/v1/config/rates.paged", dict, body=b'{"value": 711}')
         await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
         for name in TASK_PAGES | MESH_PAGES:
-            await watcher.refresh_snapshot(UiState(page=TextPage(name, task.id)), rows=1)
+            await watcher.refresh_snapshot(UiState(page=Page(name, task.id)), rows=1)
             expected = {"conflicts": "no conflicts", "doctor": "clocks", "targets": "has no [targets]"}.get(name, "711")
-            assert expected in "".join(watcher.snapshot.lines), name
+            assert expected in "".join(list_page_texts(watcher.snapshot)), name
 
 
 async def test_a_tenant_watches_its_own_tasks(node: RunningNode) -> None:
@@ -277,5 +280,6 @@ async def test_a_tenant_watches_its_own_tasks(node: RunningNode) -> None:
         await wait_for_task(client, (await client.submit_task({**TASK, "name": "own"})).id)
         watcher = MeshWatcher(client, ManualClock())
         await watcher.refresh_snapshot(UiState(), rows=50)
-        assert [row.name for row in build_task_rows(watcher.snapshot, UiState())] == ["own"]
-        assert build_header(watcher.snapshot, 100).warnings == ()
+        assert list_work_names(watcher.snapshot, UiState()) == ["own"]
+        assert watcher.snapshot.errors == {}
+        assert "one copy only" not in render_text(watcher.snapshot, UiState()).lower()

@@ -4,10 +4,11 @@ import pytest
 
 from collect_node.region_status import format_conflict
 from collect_node.schema.cluster import Conflict, ConflictChange, Region
-from tests.support.live_view import render_lines
+from tests.support.live_view import render_small
 from tests.tui.shapes import make_cluster, make_node, make_snapshot
-from tui import view
-from tui.view import Snapshot, UiState
+from tui import members
+from tui.snapshot import Snapshot
+from tui.ui import UiState
 
 AT = "2026-01-01T10:20:30.456Z"
 
@@ -43,17 +44,17 @@ def make_cut(takeover_in_s: float | None) -> Snapshot:
     ],
 )
 def test_a_narrow_screen_says_when_the_tasks_of_a_region_move(takeover_in_s: float | None, note: str) -> None:
-    lines = render_lines(make_cut(takeover_in_s), UiState(), width=80, height=24)
-    assert lines[0].startswith("1/3 nodes, us unreachable")
-    assert lines[2].startswith(f"Region us: {note}.")
+    text = render_small(make_cut(takeover_in_s), UiState())
+    assert "Region us is unreachable" in text.splitlines()[0]
+    assert "1 of 3 nodes up" in text
+    assert note in text
 
 
 def test_only_the_nodes_of_an_unreachable_region_are_unreachable() -> None:
-    assert [(row.name, row.state, row.note) for row in view.build_member_rows(make_cut(42))] == [
-        ("berlin", "alive", ""),
-        ("boston", "unreachable", ""),
-        ("paris", "dead", "not ready"),
-    ]
+    snapshot = make_cut(42)
+    assert snapshot.cluster is not None
+    states = {node.name: members.choose_state(node, snapshot.cluster) for node in members.list_members(snapshot)}
+    assert states == {"berlin": "alive", "boston": "unreachable", "paris": "dead"}
 
 
 def test_a_token_that_stays_valid_is_not_called_lost() -> None:

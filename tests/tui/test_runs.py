@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from collect_node import AsyncClient
 from collect_node.plugin.faults import Fault
@@ -17,8 +18,10 @@ from plugins.shared.concurrency import cancel_and_wait
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 from tests.support.live_view import render_lines
-from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
-from tui.view import Snapshot, Tab, TextPage, UiState
+from tests.tui.shapes import make_cluster, make_health, make_node, make_snapshot, make_task
+from tui.draw.header import MeshTab
+from tui.snapshot import Snapshot
+from tui.ui import Page, UiState
 from tui.watcher import MeshWatcher
 
 LOAD = {"cpu": 0.5, "running": 2, "disk_free": 3 * 2**29, "disk_total": 2**36, "failed_jobs": 7}
@@ -44,7 +47,7 @@ TASK = make_task(
 SNAPSHOT = make_snapshot(
     cluster=make_cluster(
         nodes=NODES,
-        warnings=[f"warning {number} " * 20 for number in range(6)],
+        health=make_health([f"warning {number} " * 20 for number in range(6)]),
         hints=[Concern(id="other", what="another mesh", remedy="join it")] * 3,
     ),
     tasks=(TASK,),
@@ -52,7 +55,7 @@ SNAPSHOT = make_snapshot(
 
 
 def render_words(snapshot: Snapshot, ui: UiState, *, width: int = 80, tabs: int = 0) -> str:
-    lines = render_lines(snapshot, ui, width=width, height=24, several=[Tab("mesh", False, False)] * tabs)
+    lines = render_lines(snapshot, ui, width=width, height=24, several=[MeshTab(1, "mesh", snapshot)] * tabs)
     assert len(lines) <= 24
     return " ".join(" ".join(lines).split())
 
@@ -60,19 +63,25 @@ def render_words(snapshot: Snapshot, ui: UiState, *, width: int = 80, tabs: int 
 @pytest.mark.parametrize("width", [80, 100, 120, 150, 170, 220])
 def test_a_task_shows_its_host_and_runs_at_every_width(width: int) -> None:
     words = render_words(SNAPSHOT, UiState(), width=width)
-    assert "worker-1 +1 ✗✓ 5m ago in 6h" in words
+    assert "2 nodes" in words
+    assert "avoids worker-0: no route" in render_words(SNAPSHOT, UiState(screen="tasks"), width=width)
+
+    words = render_words(replace(SNAPSHOT, task=TASK), UiState(screen="task", ref=TASK.id), width=width)
+    assert "on worker-1, worker-2" in words
+    assert "✗▪ last 5 min ago next run in 6 h" in words
     assert "avoids worker-0: no route" in words
 
 
 @pytest.mark.parametrize("ui", [UiState(), UiState(focus="members")])
 def test_warnings_and_notes_hide_none_of_three_nodes(ui: UiState) -> None:
     words = render_words(SNAPSHOT, ui, tabs=2)
-    assert len(re.findall(r"worker-\d alive \S+ 50% 1.5 GB 2 0 7", words)) == 3
-    assert "+3 in :warnings" in words
+    assert len(re.findall(r"worker-\d alive [^■]*50% 1.5 GB 1,365 2 ", words)) == 3
+    assert render_words(SNAPSHOT, ui, width=100, tabs=2).count("50% 1.5 GB 1,365 2 7 ") == 3
+    assert "+8 in :warnings" in words
 
 
 def test_a_view_has_the_warnings_that_the_header_omits() -> None:
-    assert "warning 5" in render_words(SNAPSHOT, UiState(page=TextPage("warnings"), scroll=3))
+    assert "warning 5" in render_words(SNAPSHOT, UiState(page=Page("warnings"), cursor=5))
 
 
 def test_a_node_shows_the_tasks_that_avoid_it() -> None:
@@ -115,25 +124,27 @@ async def test_a_real_mesh_names_the_host_of_each_run_and_error(tmp_path: Path) 
 
             await wait_for_screen(
                 UiState(),
-                r"small succeeded [^│]*(berlin|oslo) ✓ \w+ ago -",
-                r"good healthy [^│]*oslo ✓ \w+ ago in \w+",
-                r"bad failing [^│]*oslo ✗ \w+ ago in \w+",
-                r"busy running [^│]*oslo",
-                r"berlin alive [^│]*B [^│]* 0 │",
-                r"oslo alive [^│]*B [^│]* 1 │",
+                r"small . succeeded wrote [\d,]+ rows? ■ (berlin|oslo)",
+                r"good . healthy next run in \S+ \w+ ■ oslo",
+                r"bad . failing on oslo: ",
+                r"busy . running [^■]*■ oslo",
+                r"berlin alive [^■]*B [^■]* 0 [\d.]+ ■",
+                r"oslo alive [^■]*B [^■]* 1 [\d.]+ ",
             )
             assert {node.load["disk_total"] for node in watcher.snapshot.nodes} == {shutil.disk_usage(tmp_path).total}
-            await wait_for_screen(UiState(screen="task", ref=ids["bad"]), "on oslo: ", r"✗ last \w+ ago next in")
+            await wait_for_screen(UiState(screen="task", ref=ids["good"]), "on oslo", r"▪ last \S+ s ago next run in")
+            await wait_for_screen(UiState(screen="task", ref=ids["bad"]), "on oslo: ", r"✗ last \S+ s ago next run in")
             for page in ("runs", "failures", "errors", "why"):
-                await wait_for_screen(UiState(page=TextPage(page, ids["bad"])), "on oslo: ")
+                await wait_for_screen(UiState(page=Page(page, ids["bad"])), "on oslo: ")
             await check_that_events_name_the_host(watcher)
 
 
 async def check_that_events_name_the_host(watcher: MeshWatcher) -> None:
     async def has_event() -> bool:
+        """Check for a repeated failure, because the first entry comes from the last run and not from an event."""
         if (await watcher.client.get_task("bad")).state == "scheduled":  # the stream may have begun after the last run
             await watcher.client.control_task("bad", "run")
-        return any("bad  failed  on oslo: " in line for line in watcher.events)
+        return any(entry.text.startswith("bad failed on oslo (") for entry in watcher.snapshot.events.entries)
 
     following = asyncio.create_task(watcher.follow_events())
     try:

@@ -1,36 +1,41 @@
 """Snapshots as rows."""
 
+import re
+
 import pytest
 
 from collect_node.schema.cluster import Concern, DataVerdict, MeshHealth
+from tests.support.live_view import list_work_names, render_text
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
-from tui import view
-from tui.view import Snapshot, UiState
+from tui import members, rows
+from tui.draw.header import judge_data, judge_mesh
+from tui.draw.table import find_visible_rows
+from tui.formats import format_number
+from tui.snapshot import Snapshot
+from tui.ui import SORTS, UiState
 
 
 def test_header_tells_health_rates_and_age() -> None:
-    row = view.build_header(make_snapshot(), now=101.0)
-    assert (row.health, row.unhealthy) == ("1/2 nodes", True)
-    assert (row.records_per_s, row.backlog, row.eta) == ("120.0k", "600", "0:01:00")
-    assert (row.age, row.stale) == ("1 s ago", False)
-    assert row.spark == " ▄█"
-    assert row.states == "2 running  1 failed"
+    assert judge_mesh(make_snapshot(), now=101.0)[:2] == ("warn", "1 of 2 nodes up")
+    header = " ".join(render_text(make_snapshot(), UiState(screen="tasks")).splitlines()[:2])
+    for part in ("120.0k rows/s", "10 tasks/s", "2 running", "1 failed", "updated 1 s ago"):
+        assert part in header
 
 
 def test_header_of_a_mesh_that_fell_silent_shows_the_age() -> None:
-    row = view.build_header(make_snapshot(trouble="no node answers"), now=112.0)
-    assert (row.age, row.stale) == ("12 s ago", True)
-    assert row.warnings == ("no node answers",)
+    text = render_text(make_snapshot(errors={"overview": "no node answers"}), UiState(), now=112.0)
+    for part in ("No answer for 12 s", "updated 12 s ago", "no node answers"):
+        assert part in text
 
 
 def test_the_header_says_when_no_node_has_answered_yet() -> None:
-    row = view.build_header(Snapshot(), now=5.0)
-    assert (row.health, row.age, row.stale) == ("no answer yet", "", True)
+    assert judge_mesh(Snapshot(), now=5.0)[:2] == ("bad", "No answer yet")
+    assert "updated" not in render_text(Snapshot(), UiState())
 
 
 def test_a_mesh_that_a_node_left_is_not_sick() -> None:
     nodes = [make_node("n1"), make_node("n2", state="left")]
-    assert not view.build_header(make_snapshot(cluster=make_cluster(nodes=nodes)), now=100.0).unhealthy
+    assert judge_mesh(make_snapshot(cluster=make_cluster(nodes=nodes)), now=100.0).tone == "good"
 
 
 def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
@@ -39,45 +44,44 @@ def test_failing_tasks_show_although_all_nodes_are_alive() -> None:
     verdict = DataVerdict(tone="failed", label="1 task failing", headline="", detail="")
     cluster = make_cluster(nodes=[make_node("n1")], health=health, verdict=verdict)
     seen = make_snapshot(cluster=cluster, tasks=(make_task("fine"), feed))
-    assert view.build_header(seen, now=100.0)[:2] == ("1/1 nodes, 1 task failing", True)
-    assert [row.state for row in view.build_task_rows(seen, UiState(filter="failed"))] == ["failing"]
+    assert judge_mesh(seen, now=100.0).detail == "1 of 1 node up"
+    assert [badge[:2] for badge in judge_data(cluster)] == [("bad", "1 task failing")]
+    assert list_work_names(seen, UiState(filter="failed")) == ["feed"]
+    assert re.search(r"feed . failing", render_text(seen, UiState()))
 
 
-@pytest.mark.parametrize(("failing", "state"), [("alert 1", "impaired"), ("stewards", "failing")])
-def test_an_alert_about_a_task_does_not_make_the_mesh_failing(failing: str, state: str) -> None:
+@pytest.mark.parametrize(("failing", "tone"), [("alert 1", "warn"), ("stewards", "bad")])
+def test_an_alert_about_a_task_does_not_make_the_mesh_failing(failing: str, tone: str) -> None:
     concerns = [Concern(id=failing, what="", failing=True), Concern(id="dead n2", what="")]
     cluster = make_cluster(health=MeshHealth(state="failing", summary="", concerns=concerns))
-    assert view.build_header(make_snapshot(cluster=cluster), now=100.0).health == f"1/2 nodes, mesh {state}"
+    assert judge_mesh(make_snapshot(cluster=cluster), now=100.0)[:2] == (tone, "1 of 2 nodes up")
 
 
 def test_members_are_sorted_by_name_and_show_their_problems() -> None:
-    rows = view.build_member_rows(
-        make_snapshot(cluster=make_cluster(nodes=[make_node("b", paused=True), make_node("a", zone="z1")]))
-    )
-    assert [row.name for row in rows] == ["a", "b"]
-    assert (rows[0].region, rows[0].memory, rows[0].slots) == ("local/z1", "64 MB", "1,365")
-    assert rows[1].note == "paused"
+    state = make_snapshot(cluster=make_cluster(nodes=[make_node("b", paused=True), make_node("a", zone="z1")]))
+    assert [node.name for node in members.list_members(state)] == ["a", "b"]
+    text = render_text(state, UiState())
+    assert re.search(r"a alive z1 .* 64 MB 1,365", text)
+    assert "b paused" in text
 
 
 def test_tasks_urgent_first_then_by_the_wanted_order() -> None:
     state = make_snapshot()
-    assert [row.name for row in view.build_task_rows(state, UiState())] == ["weather", "flights", "planes"]
-    assert [row.name for row in view.build_task_rows(state, UiState(sort="name"))] == ["flights", "planes", "weather"]
-    row = view.build_task_rows(state, UiState())[0]
-    assert (row.progress, row.records, row.rate, row.eta, row.steward) == (
-        0.25,
-        "4,000",
-        "1,234/s",
-        "0:01:15",
-        "n1",
+    assert list_work_names(state, UiState()) == ["weather", "flights", "planes"]
+    assert list_work_names(state, UiState(sort="name")) == ["flights", "planes", "weather"]
+    text = render_text(state, UiState())
+    assert re.search(r"weather . running \S+ 25% 75 s left 1,234", text)
+    assert "4,000 rows written" in text
+    assert re.search(r"flights . failed no such file", text)
+    assert "scheduler n1" in render_text(
+        make_snapshot(task=state.tasks[0]), UiState(screen="task", ref="local-weather")
     )
-    assert view.build_task_rows(state, UiState())[1].note == "no such file"
 
 
-@pytest.mark.parametrize("sort", view.SORTS)
+@pytest.mark.parametrize("sort", SORTS)
 def test_every_order_takes_tasks_without_a_run(sort: str) -> None:
     state = make_snapshot(tasks=(make_task("a", run=None, name=None), make_task("b")))
-    assert len(view.build_task_rows(state, UiState(sort=sort))) == 2
+    assert len(list_work_names(state, UiState(sort=sort))) == 2
 
 
 @pytest.mark.parametrize(
@@ -85,30 +89,30 @@ def test_every_order_takes_tasks_without_a_run(sort: str) -> None:
     [("failed", ["flights"]), ("n1 paused", ["planes"]), ("WEA", ["weather"]), ("zzz", [])],
 )
 def test_filter_wants_every_word(text: str, names: list[str]) -> None:
-    assert [row.name for row in view.build_task_rows(make_snapshot(), UiState(filter=text))] == names
+    assert list_work_names(make_snapshot(), UiState(filter=text)) == names
 
 
 def test_the_node_view_lists_only_the_tasks_of_that_node() -> None:
     state = make_snapshot(tasks=(make_task("a", steward="id-n2"), make_task("b")))
-    assert [row.name for row in view.build_task_rows(state, UiState(screen="node", ref="id-n2"))] == ["a"]
+    assert list_work_names(state, UiState(screen="node", ref="id-n2")) == ["a"]
 
 
 def test_shards_unfinished_first() -> None:
     state = make_snapshot(
         shards=(make_shard("1", "succeeded"), make_shard("2", "failed", error="boom"), make_shard("3"))
     )
-    rows = view.build_shard_rows(state)
-    assert [row.id for row in rows] == ["3", "2", "1"]
-    assert (rows[0].span, rows[0].node, rows[1].error) == ("0 .. 100", "n1", "boom")
+    shards = rows.build_shard_rows(state)
+    assert [row.id for row in shards] == ["3", "2", "1"]
+    assert (shards[0].span, shards[0].node, shards[1].error) == ("0 .. 100", "n1", "boom")
 
 
 def test_window_holds_the_cursor() -> None:
     for cursor in range(50):
-        shown = view.find_visible_rows(50, cursor, 7)
+        shown = find_visible_rows(50, cursor, 7)
         assert len(shown) == 7
         assert cursor in shown
-    assert list(view.find_visible_rows(3, 2, 7)) == [0, 1, 2]
-    assert list(view.find_visible_rows(0, 0, 7)) == []
+    assert list(find_visible_rows(3, 2, 7)) == [0, 1, 2]
+    assert list(find_visible_rows(0, 0, 7)) == []
 
 
 @pytest.mark.parametrize(
@@ -124,13 +128,13 @@ def test_window_holds_the_cursor() -> None:
     ],
 )
 def test_numbers_are_abbreviated(value: float | None, text: str) -> None:
-    assert view.format_number(value) == text
+    assert format_number(value) == text
 
 
 def test_values_are_shown_as_truncated_json() -> None:
-    assert view.format_position({"page": 1}) == "page 1"
-    assert view.format_span([10, "a"], {"to": [20, "b"], "by": "key"}) == "10, a .. 20, b"
-    assert view.format_span(None, {"by": "field", "until": "2024-03-01"}) == "start .. 2024-03-01"
-    assert view.format_span(None, [["f1", None, None], ["f2", 0, 9]]) == "2 files"
-    assert view.format_span(None, {}) == "all"
-    assert view.format_position("x" * 30, 5) == "xxxx…"
+    assert rows.format_position({"page": 1}) == "page 1"
+    assert rows.format_span([10, "a"], {"to": [20, "b"], "by": "key"}) == "10, a .. 20, b"
+    assert rows.format_span(None, {"by": "field", "until": "2024-03-01"}) == "start .. 2024-03-01"
+    assert rows.format_span(None, [["f1", None, None], ["f2", 0, 9]]) == "2 files"
+    assert rows.format_span(None, {}) == "all"
+    assert rows.format_position("x" * 30, 5) == "xxxx…"

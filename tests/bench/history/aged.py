@@ -17,8 +17,8 @@ from tests.bench.history.generator import write_history
 from tests.bench.lists import SCREEN_ROWS
 from tests.bench.small_tasks.lab import Lab, Sink
 from tests.scenarios.mesh import Mesh, Node
-from tui.view import UiState
-from tui.watcher import EARLIER_TASKS, MeshWatcher
+from tui.ui import UiState
+from tui.watcher import MeshWatcher
 
 HISTORY_TASKS = 300_000
 BATCH_TASKS = 200
@@ -41,8 +41,8 @@ async def list_failed_tasks(client: AsyncClient) -> None:
 async def open_top(client: AsyncClient) -> None:
     watcher = MeshWatcher(client, time.monotonic)
     await watcher.refresh_snapshot(UiState(), SCREEN_ROWS)
-    assert watcher.snapshot.tasks, watcher.snapshot.trouble
-    await client.list_tasks(sort="-updated", limit=EARLIER_TASKS)  # the first request of `follow_events`
+    assert watcher.snapshot.tasks or watcher.snapshot.batches, watcher.snapshot.errors
+    await watcher.fetch_earlier_events()
 
 
 REQUESTS = {"list a batch of 200": list_batch, "list a page of failed tasks": list_failed_tasks, "open `top`": open_top}

@@ -14,9 +14,11 @@ from tests.node.cli.tasks.shops import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, 
 from tests.node.running import RunningNode, module_node
 from tests.node.services.alerts.inbox import configure_alerts
 from tests.scenarios.mesh import wait_until
+from tests.support.live_view import list_page_texts
 from tests.support.waiting import HANG_TIMEOUT
 from tui.keys import handle_key
-from tui.view import UiState, build_task_row
+from tui.rows import describe_task
+from tui.ui import UiState
 from tui.watcher import MeshWatcher
 
 __all__ = ["chain", "module_node"]
@@ -42,7 +44,7 @@ async def read_top(node: RunningNode, chain: Chain) -> tuple[str, ...]:
         watcher = MeshWatcher(client, time.monotonic)
         ui, _ = handle_key(UiState(screen="task", ref=task.id), "a", watcher.snapshot)
         await watcher.refresh_snapshot(ui, rows=10)
-        return build_task_row(task, {}).note, *watcher.snapshot.lines
+        return describe_task(task), *list_page_texts(watcher.snapshot)
 
 
 @pytest.mark.core

@@ -14,7 +14,9 @@ from node.cli.cluster.mesh import _format_cluster_summary, _list_affected_tasks
 from node.services.cluster.verdict import judge_data, merge_scans
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
-from tui.view import Snapshot, build_header
+from tests.support.live_view import render_text
+from tui.snapshot import Snapshot
+from tui.ui import UiState
 
 
 def make_scan(rule: str, task: str, severity: Severity = "critical") -> TaskScan:
@@ -73,8 +75,9 @@ async def test_the_verdict_follows_what_was_checked_and_is_the_same_everywhere(t
             await client.diff("t")
             await wait_for_headline(client, headline := "1 task differs from its source")
             cluster = await client.get_cluster()
-            assert (await client.request("GET", "/v1/overview", MeshOverview)).verdict == cluster.verdict
+            overview = await client.request("GET", "/v1/overview", MeshOverview)
+            assert overview.verdict == cluster.verdict
             summary = _format_cluster_summary(cluster, await _list_affected_tasks(client))
     assert headline in summary
     assert "  t; `collect show TASK`" in summary
-    assert headline in build_header(Snapshot(cluster=cluster), 0).states
+    assert headline in render_text(Snapshot(cluster=overview), UiState()).splitlines()[1]
