@@ -25,11 +25,12 @@ from collect_node.schema.cluster import (
     TaskLag,
 )
 from gossip.identity import NodeId
-from gossip.member import MemberState
+from gossip.member import Member, MemberState
 from node.calls import Call, ListConcerns, ListLaggingTasks, handles
-from node.clock import read_wall_ms
+from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
 from node.problems import build_not_found, build_refusal
+from node.runtime.colours import assign_colours
 from node.service import ServiceHost
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern
 from node.services.cluster.regions import RegionView
@@ -116,6 +117,7 @@ class ClusterOverview:
         totals = {
             "cpu": self._host.measure_cpu_seconds(),
             "tasks_per_s": counters.runs.total(),
+            "failed_per_s": sum(number for (_, state), number in counters.runs.items() if state == "failed"),
             "records_per_s": counters.records["written"].total(),
             "written_per_s": self.core.executor.written,
         }
@@ -161,6 +163,7 @@ class ClusterOverview:
         slot_counts = self._count_stewarded_slots()
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]
+        self._add_colours(nodes)
         health = self.report.assess_health(answers)
         has_stewards = None not in slot_counts or self._has_all_stewards()
 
@@ -189,7 +192,14 @@ class ClusterOverview:
         return all(None not in self.core.list_region_stewards(region) for region in regions)
 
     def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
-        return self._build_node(node, answer, self._count_stewarded_slots())
+        described = self._build_node(node, answer, self._count_stewarded_slots())
+        self._add_colours([described])
+        return described
+
+    def _add_colours(self, nodes: Iterable[Node]) -> None:
+        colours = assign_colours(self.core.ownership.members)
+        for node in nodes:
+            node.colour = colours.get(NodeId(node.id))
 
     def _count_stewarded_slots(self) -> Counter[NodeId | None]:
         """Count the slots that each node stewards, in all regions. The key None counts slots without a steward."""
@@ -225,7 +235,16 @@ class ClusterOverview:
             draining=is_draining,
             roles=list(roles),
             drain=drain,
+            since=self._format_state_time(member),
         )
+
+    def _format_state_time(self, member: Member) -> str | None:
+        """Return when a member got its state, to the second. None if it was already alive when this node started."""
+        is_live_peer = member.state is MemberState.ALIVE and member.id != self.core.me
+        if is_live_peer and member.since <= self._host.health.synced_at:
+            return None
+        seconds = read_wall_ms() / 1000 - (read_boottime() - member.since)
+        return format_timestamp(int(seconds) * 1000)
 
     def find_node(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
         """Find the member with this id, unique id prefix or name. `also`: departed members that a name may also match.
