@@ -83,7 +83,8 @@ def _rank_urgency(item: Work, snapshot: Snapshot) -> tuple[int, bool]:
     """Rank tasks in trouble first, and then by `STATE_GROUPS`. In each group, batches come first."""
     if isinstance(item, BatchStatus):
         finished = "failed" if item.tasks.get("failed") else "succeeded"
-        state = {"finished": finished, "pending": "running"}.get(item.state, item.state)
+        # A batch keeps its row when it is paused, so that the next key does not act on another one.
+        state = finished if item.state == "finished" else "running"
     elif item.status in URGENT_STATUSES or is_out_of_sight(item, snapshot):
         return -1, True
     else:
