@@ -52,7 +52,8 @@ def judge_mesh(snapshot: Snapshot, now: float) -> Badge:
         age = format_duration(round(snapshot.measure_age("overview", now) or 0))
         return Badge("bad", f"No answer for {age}", "all figures are old", "No answer")
 
-    total = max(len(cluster.nodes), sum(region.nodes for region in cluster.regions))
+    present = sum(node.state != "left" for node in cluster.nodes)
+    total = max(present, sum(region.nodes for region in cluster.regions))
     answering = sum(members.is_answering(node, cluster) for node in cluster.nodes)
     count = f"{answering} of {format_count(total, 'node')} up"
     if regions := list_unreachable_regions(cluster):
