@@ -53,8 +53,8 @@ async def _fetch_runs(client: AsyncClient, page: Page) -> PageContent:
 async def _fetch_definition(client: AsyncClient, page: Page) -> PageContent:
     """Fetch the task as its user would write it, without the fields that the node has added."""
     task = await client.get_task(page.ref)
-    toml = (await client.request("POST", "/v1/tasks/format", dict[str, object], json=task.spec))["toml"]
-    code = "\n".join(render_plain(line).plain for line in str(toml).rstrip().split("\n"))
+    toml = await client.format_task(task.spec)
+    code = "\n".join(render_plain(line).plain for line in toml.rstrip().split("\n"))
     # This theme has only the terminal's own colours, so it suits any background.
     highlighted = Syntax(code, "toml", theme="ansi_light", background_color="default").highlight(code)
     return PageContent(tuple(highlighted.split("\n")))

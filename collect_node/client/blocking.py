@@ -183,6 +183,7 @@ class Client:
     list_errors = _wrap_call(AsyncClient.list_errors)
     list_dead_letters = _wrap_call(AsyncClient.list_dead_letters)
     list_targets = _wrap_call(AsyncClient.list_targets)
+    format_task = _wrap_call(AsyncClient.format_task)
     summarize_failures = _wrap_call(AsyncClient.summarize_failures)
     export_records = _wrap_call(AsyncClient.export_records)
     control_task = _wrap_call(AsyncClient.control_task)

@@ -751,6 +751,10 @@ class AsyncClient(Connection):
         query: Query = {"state": state, "search": search, "sort": sort, "limit": limit, "cursor": cursor}
         return await self._get(TargetPage, "tasks", ref, "targets", tenant=tenant, **query)
 
+    async def format_task(self, spec: Mapping[str, Any]) -> str:
+        """Return the `spec` of a task as the text of a task file, without the addresses that the node has added."""
+        return str((await self.request("POST", "/v1/tasks/format", dict[str, Any], json=spec))["toml"])
+
     async def summarize_failures(self) -> FailureSummary:
         """Group the 1000 most recently failed tasks by the cause of their failure."""
         return await self._get(FailureSummary, "failures")
