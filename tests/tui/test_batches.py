@@ -150,7 +150,7 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *,
         assert re.search(r"/gone/2 . failed 404 Not Found", render_small(watcher.snapshot, ui))
 
         shop.broken.clear()
-        ui = await press_keys(watcher, ui, "esc", "down", "r", "y")
+        ui = await press_keys(watcher, ui, "esc", "r", "y")
         assert ui.message == "retry items: 2 tasks"
         assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
 

@@ -59,7 +59,7 @@ def run_tui(*argv: str, cwd: Path) -> "subprocess.CompletedProcess[str]":
 def test_once_prints_one_plain_frame_to_a_pipe(node: RunningNode, tmp_path: Path) -> None:
     shown = run_tui("--once", "--url", node.url, cwd=tmp_path)
     assert (shown.returncode, shown.stderr) == (0, "")
-    for part in ("1 of 1 node up", "first", "0 pending", "One copy only", "0 s ago"):
+    for part in ("1 of 1 node up", "first", "Rows/s 0", "One copy only", "0 s ago"):
         assert part in shown.stdout
     assert "\x1b" not in shown.stdout
 
@@ -104,7 +104,7 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     every = run_top("--all")
     assert every.returncode == 4, "one does not answer"
     assert every.stderr.startswith("away: no node answers")
-    assert every.stdout.count("1 of 1 node up") == every.stdout.count("2 away ✗ No answer yet") == 2
+    assert every.stdout.count("Mesh 1 of 1 node up") == every.stdout.count("2 away ✗ No answer yet") == 2
     assert "1 lab" not in run_top().stdout, "one mesh needs no name"
     wrong = run_top("--also", "nowhere")
     assert (wrong.returncode, "no context 'nowhere'" in wrong.stderr) == (2, True)
@@ -163,9 +163,8 @@ async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None
         assert "the first 1 task" in render_text(watcher.snapshot, looking)
         following = asyncio.create_task(watcher.follow_events())
         async with asyncio.timeout(HANG_TIMEOUT):
-            while "feed-done wrote " not in render_text(
-                watcher.snapshot, UiState(page=Page("events"))
-            ):  # it ended before
+            # The task has ended before the stream of events began.
+            while "feed-done wrote " not in render_text(watcher.snapshot, UiState(page=Page("events"))):
                 await asyncio.sleep(0.05)
         following.cancel()
         await asyncio.gather(following, return_exceptions=True)

@@ -125,7 +125,7 @@ async def test_a_real_mesh_names_the_host_of_each_run_and_error(tmp_path: Path) 
             await wait_for_screen(
                 UiState(),
                 r"small . succeeded wrote [\d,]+ rows? ■ (berlin|oslo)",
-                r"good . healthy next run in \S+ \w+ ■ oslo",
+                r"good . healthy next run in \S+ \w+[^■]*■ oslo",
                 r"bad . failing on oslo: ",
                 r"busy . running [^■]*■ oslo",
                 r"berlin alive [^■]*B [^■]* 0 [\d.]+ ■",

@@ -56,9 +56,10 @@ def test_failed_targets_come_first_and_share_an_alert(chain: Chain, mesh: Runnin
     assert (targets["acme"]["cursors"], targets["acme"]["rows"]) == ({"": 200}, 2)
     assert "zed.db" in targets["zed"]["error"]
     assert "\nzed: " in chain.collect("show NAME")
-    note, head, first, *_ = mesh.run(read_top(mesh, chain))
-    assert note.startswith(head)
-    assert (head, first.split()[:2]) == ("4 targets: 2 failed, 2 succeeded", ["cedar", "failed"])
+    note, first, *_ = mesh.run(read_top(mesh, chain))
+    summary = "4 targets: 2 failed, 2 succeeded"
+    assert note.startswith(summary)
+    assert (first.split()[:2], summary in first) == (["cedar", "failed"], True)
     mesh.run(wait_for_causes(mesh, chain, "some targets have failed"))
 
     chain.execute(SHOP, "cedar.db")
