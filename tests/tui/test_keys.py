@@ -137,3 +137,17 @@ def test_esc_returns_to_the_same_row_and_then_removes_the_filter() -> None:
     before = UiState(cursor=1, filter="local")
     assert type_keys(before, "enter", "esc") == before
     assert type_keys(before, "esc") == UiState()
+
+
+@pytest.mark.parametrize(
+    ("answer", "keys"),
+    [
+        (b"rgb:ffff/ffff/ffff\x1b\\", ["light"]),
+        (b"rgb:1e1e/1e1e/2e2e\x07", ["dark"]),
+        (b"rgb:FD/F6/E3\x07", ["light"]),
+        (b"rgba:0000/0000/ffff/ffff\x1b\\", ["dark"]),
+        (b"no colour\x07", []),
+    ],
+)
+def test_the_answer_about_the_background_is_not_taken_for_keys(answer: bytes, keys: list[str]) -> None:
+    assert parse_keys(b"j\x1b]11;" + answer + b"q") == ["j", *keys, "q"]
