@@ -46,7 +46,7 @@ def make_cluster(**overrides: Any) -> MeshOverview:
 def make_health(warnings: list[str]) -> MeshHealth:
     """Return the health of a mesh whose services have these warnings."""
     concerns = [Concern(id=f"warning {number}", what=text) for number, text in enumerate(warnings)]
-    return MeshHealth(state="degraded", summary="", concerns=concerns)
+    return MeshHealth(state="impaired", summary="", concerns=concerns)
 
 
 def make_task(key: str, state: str = "running", **overrides: Any) -> Task:
