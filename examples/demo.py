@@ -9,6 +9,7 @@ its source.
 import asyncio
 import csv
 import json
+import shlex
 import shutil
 import signal
 import sys
@@ -25,7 +26,7 @@ from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Shard, Task
 from examples.bars import Bars
 from examples.demo_batch import DATABASE, collect_prices
-from examples.nodes import STEP_TIMEOUT, DemoError, Mesh, Node
+from examples.nodes import COMMAND, STEP_TIMEOUT, DemoError, Mesh, Node
 
 HERE = Path(__file__).parent
 OUT = Path("out/demo")
@@ -67,6 +68,7 @@ class Demo:
         await self.mesh.start()
         for node in self.mesh.nodes:
             self.console.print(f"  node {node.name}  {node.url}  pid {node.pid}")
+        self.console.print(f"  To watch them, run in another terminal: {self.build_top_command()}", markup=False)
         async with AsyncClient([node.url for node in self.mesh.nodes]) as client:
             await self.mesh.ready(client)
             self.print_heading("Collecting a batch: one task for each product of a sample API")
@@ -82,6 +84,11 @@ class Demo:
             self.console.print(f"  both succeeded after {time.monotonic() - began:.0f} s")
         self.compare_rows()
         self.save_output()
+
+    def build_top_command(self) -> str:
+        """Build the command that watches the mesh. It names all nodes, because one of them will be killed."""
+        urls = [f"--url={node.url}" for node in self.mesh.nodes]
+        return shlex.join([str(COMMAND.with_name("collect")), "top", *urls])
 
     def print_heading(self, text: str) -> None:
         self.console.print(f"\n[bold]{text}[/bold]")
