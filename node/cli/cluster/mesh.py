@@ -106,7 +106,7 @@ def watch_meshes(
     once: Flag = False,
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
-    """Watch the mesh live: nodes, tasks, shards and events. Press ? to see the keys.
+    """Watch the mesh live: its health, rates, nodes, work and problems. Press ? to see the keys.
 
     For example:
 
