@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
+from statistics import median
 from typing import NamedTuple
 
 import psutil
@@ -23,8 +24,7 @@ from msgspec.json import encode
 
 from tests.bench.figures import Figure
 from tests.bench.ratios import extract_revision
-from tests.scenarios.mesh import LAN_SETUP, Mesh
-from tests.support.waiting import HANG_TIMEOUT
+from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 THIS_TREE = Path(__file__).parents[2]
 VERSION_3_4_0 = "a6417e444"
@@ -36,6 +36,7 @@ TASKS_PER_REQUEST = 20_000
 TERMINAL_SIZE = (48, 160)
 """The lines and columns of the terminal."""
 ENTER_FULL_SCREEN = b"\x1b[?1049h"
+ROUNDS = 3
 SETTLE_SECONDS = 10
 """The time that the nodes get to finish their work after the submits."""
 START_UP_SECONDS = 4
@@ -89,10 +90,14 @@ async def run_top(tree: Path, url: str) -> AsyncIterator[psutil.Process]:
         if ENTER_FULL_SCREEN in os.read(screen, 1 << 16):
             has_started.set()
 
+    async def shows_screen() -> bool:
+        assert process.poll() is None, f"the top of {tree} has not started"
+        return has_started.is_set()
+
     loop = asyncio.get_running_loop()
     loop.add_reader(screen, drain_output)
     try:
-        await asyncio.wait_for(has_started.wait(), HANG_TIMEOUT)
+        await wait_until(shows_screen, "the first frame")
         await asyncio.sleep(START_UP_SECONDS)
         yield psutil.Process(process.pid)
         assert process.poll() is None, f"the top of {tree} has ended early"
@@ -118,19 +123,27 @@ async def measure_cpu(processes: Sequence[psutil.Process], seconds: float) -> li
 
 
 async def measure_costs(backlog: int, trees: Sequence[Path], seconds: float) -> list[Cost]:
-    """Return the cost of the `collect top` of each tree. The idle nodes are measured before and afterwards."""
+    """Return the cost of the `collect top` of each tree, which is measured for `seconds` in all.
+
+    The idle nodes need more CPU time than watching adds, and their need varies. So the idle nodes and the programs are
+    measured in alternation, and the median of the rounds counts.
+    """
+    costs: dict[Path, list[Cost]] = {tree: [] for tree in trees}
     async with run_mesh(backlog) as mesh:
         nodes = [psutil.Process(node.pid) for node in mesh.nodes]
-        idle_before = sum(await measure_cpu(nodes, seconds))
-        watched = []
-        for tree in trees:
-            async with run_top(tree, mesh.nodes[0].url) as top:
-                watched.append(await measure_cpu([top, *nodes], seconds))
-        idle_after = sum(await measure_cpu(nodes, seconds))
+        for _ in range(ROUNDS):
+            idle = sum(await measure_cpu(nodes, seconds / ROUNDS))
+            for tree in trees:
+                async with run_top(tree, mesh.nodes[0].url) as top:
+                    of_top, *of_nodes = await measure_cpu([top, *nodes], seconds / ROUNDS)
+                costs[tree].append(Cost(of_top, sum(of_nodes) - idle))
 
-    print(f"With a backlog of {backlog:,}, the idle nodes use {idle_before:.1f} and {idle_after:.1f} ms/s.", flush=True)
-    idle = (idle_before + idle_after) / 2
-    return [Cost(of_top, sum(of_nodes) - idle) for of_top, *of_nodes in watched]
+            added = " and ".join(f"{costs[tree][-1].nodes:.1f}" for tree in trees)
+            print(f"backlog of {backlog:,}: the idle nodes use {idle:.1f} ms/s, and watching adds {added}", flush=True)
+
+    return [
+        Cost(median(cost.top for cost in rounds), median(cost.nodes for cost in rounds)) for rounds in costs.values()
+    ]
 
 
 def compare(name: str, ours: float, other: float, at_most: float) -> Figure:
@@ -140,7 +153,7 @@ def compare(name: str, ours: float, other: float, at_most: float) -> Figure:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.top", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=30, help="the length of each measurement")
+    parser.add_argument("--seconds", type=float, default=30, help="how long each program is measured")
     seconds = parser.parse_args().seconds
 
     with extract_revision(VERSION_3_4_0) as old_tree:
