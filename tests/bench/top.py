@@ -76,14 +76,18 @@ async def run_mesh(backlog: int) -> AsyncIterator[Mesh]:
             assert (await client.get_batch("backlog")).tasks.get("pending") == backlog, "the backlog has changed"
 
 
+def start_top(tree: Path, url: str, terminal: int) -> subprocess.Popen[bytes]:
+    environ = {"TERM": "xterm-256color", "LANG": "C.UTF-8", "PYTHONPATH": str(tree)}
+    command = [sys.executable, "-m", "tui", "--url", url]
+    return subprocess.Popen(command, cwd=tree, env=environ, stdin=terminal, stdout=terminal, start_new_session=True)
+
+
 @asynccontextmanager
 async def run_top(tree: Path, url: str) -> AsyncIterator[psutil.Process]:
     """Run the `collect top` of a source tree in a pseudo-terminal. Yields its process once it has started up."""
     screen, terminal = pty.openpty()
     termios.tcsetwinsize(terminal, TERMINAL_SIZE)
-    environ = {"TERM": "xterm-256color", "LANG": "C.UTF-8", "PYTHONPATH": str(tree)}
-    command = [sys.executable, "-m", "tui", "--url", url]
-    process = subprocess.Popen(command, cwd=tree, env=environ, stdin=terminal, stdout=terminal, start_new_session=True)
+    process = start_top(tree, url, terminal)
     has_started = asyncio.Event()
 
     def drain_output() -> None:
