@@ -7,18 +7,11 @@ Data flows one way: the watcher fetches a `Snapshot`, keys change a `UiState`, a
     watcher   polls each *feed*, which is one source of data, on its own
     pages     fetches the views that `:` and the letter keys open
     actions   sends the commands that the user has confirmed
+    model/    what is known of the mesh, what it means, and what a key does
+    draw/     the screens
+    widgets/  lines, frames, tables and colours
 
-The other modules are pure:
-
-    snapshot  all that is known of a mesh, and how old it is
-    timeline  the rates of the last minutes, for the graphs
-    events    the events of the mesh as sentences
-    members   the state, the colour and the slots of each node
-    problems  what needs attention, with its remedy
-    work      which batches and tasks are listed, and in which order
-    ui, keys  what the user looks at, and what a key does
-    rows, task_batches, formats   put tasks, batches and numbers into words
-    draw      the screens
+The three folders are pure.
 
 No feed waits for another, and keys wait for none. If its node dies or hangs, the view continues with another member.
 Data that is too old turns grey, and says how old it is.

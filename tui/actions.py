@@ -4,10 +4,10 @@ from typing import NamedTuple, assert_never
 
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.plurals import format_count
-from tui.rows import describe_tasks
-from tui.snapshot import Snapshot
-from tui.tables import SILENCE
-from tui.ui import BulkCommand, Command, ControlCommand, RowCommand
+from tui.model.rows import describe_tasks
+from tui.model.snapshot import Snapshot
+from tui.model.tables import SILENCE
+from tui.model.ui import BulkCommand, Command, ControlCommand, RowCommand
 
 
 class Outcome(NamedTuple):

@@ -1,7 +1,6 @@
 """The loop of `collect top`: start the watchers, draw, and read the keyboard."""
 
 import asyncio
-import locale
 import os
 import sys
 from collections.abc import Callable, Coroutine, Sequence
@@ -14,15 +13,16 @@ from rich.console import Console
 from rich.live import Live
 
 from collect_node import ProblemError, Unreachable
+from collect_node.platform.terminal import find_terminal_encoding
 from tui.actions import send_command
 from tui.draw.frame import Frame, draw_frame
 from tui.draw.header import MeshTab
 from tui.draw.scene import Scene
-from tui.draw.theme import Background, Terminal
 from tui.keyboard import ASK_FOR_BACKGROUND, open_keyboard
-from tui.keys import Quit, handle_key
-from tui.ui import Command, UiState
+from tui.model.keys import Quit, follow_selection, handle_key
+from tui.model.ui import Command, UiState
 from tui.watcher import SCROLL_ROWS, Mesh, MeshWatcher, open_watchers
+from tui.widgets.theme import Background, Terminal
 
 MIN_REDRAW_PAUSE = 0.5
 """Seconds between two frames that show new data. A key is answered at once."""
@@ -37,10 +37,7 @@ def describe_terminal(console: Console) -> Terminal:
     if console.no_color or console.color_system is None:
         colours = 0
 
-    # In the locale C, Python writes UTF-8 anyway, which such a terminal may not understand.
-    encoding = console.encoding
-    if sys.flags.utf8_mode and console.is_terminal and os.name == "posix" and "PYTHONUTF8" not in os.environ:
-        encoding = locale.getencoding()
+    encoding = find_terminal_encoding() if console.is_terminal else console.encoding
 
     # Some terminals state the numbers of their colours, as in "15;0".
     background: Background = "unknown"
@@ -118,6 +115,10 @@ class TopApp:
         self._screen = screen
         self._ui = ui
         self._terminal = describe_terminal(screen.console)
+        self._shown = watchers[ui.mesh].snapshot
+        """The snapshot on the screen. Keys act on what the user sees, even if newer data has arrived."""
+        self._has_selected = False
+        """Whether the user has pressed a key. Until then, the cursor stays on the most urgent row."""
         self._has_news = asyncio.Event()
         self._is_done = asyncio.Event()
         self._group = asyncio.TaskGroup()
@@ -158,6 +159,11 @@ class TopApp:
                 await asyncio.wait_for(self._has_news.wait(), MAX_REDRAW_PAUSE - MIN_REDRAW_PAUSE)
 
     def _draw(self) -> None:
+        snapshot = self._watchers[self._ui.mesh].snapshot
+        if self._has_selected and snapshot is not self._shown:
+            self._ui = follow_selection(self._ui, self._shown, snapshot)
+        self._shown = snapshot
+
         width, height = self._screen.console.size
         self._screen.update(_draw_screen(self._watchers, self._ui, self._terminal, width, height), refresh=True)
 
@@ -186,7 +192,11 @@ class TopApp:
 
     def _apply_key(self, key: str) -> None:
         watcher = self._watchers[self._ui.mesh]
-        self._ui, command = handle_key(self._ui, key, watcher.snapshot)
+        self._ui, command = handle_key(self._ui, key, self._shown)
+        self._has_selected = True
+        if watcher is not self._watchers[self._ui.mesh]:
+            self._shown = self._watchers[self._ui.mesh].snapshot
+
         if isinstance(command, Quit):
             self._is_done.set()
         elif command is not None:

@@ -12,12 +12,12 @@ from collect_node.schema.cluster import Diagnosis
 from collect_node.schema.targets import TargetItem, format_cursors, format_states
 from collect_node.schema.tasks import LogEntry
 from collect_node.site_status import describe_task_state
-from tui import tables
-from tui.draw.layout import join_texts, render_plain, render_state
-from tui.draw.table import Column, name_column, number_column, text_column
-from tui.formats import format_clock_time, parse_time
-from tui.snapshot import PageContent, PageRow
-from tui.ui import Page
+from tui.model import tables
+from tui.model.formats import format_clock_time, parse_time
+from tui.model.snapshot import PageContent, PageRow
+from tui.model.ui import Page
+from tui.widgets.layout import join_texts, render_plain, render_state
+from tui.widgets.table import Column, name_column, number_column, text_column
 
 MAX_TARGETS = 200
 

@@ -19,13 +19,13 @@ from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.schema.cluster import Event, MeshOverview
 from collect_node.schema.tasks import TASK_STATES, Task, TaskPage
 from collect_node.site_status import sort_sites
-from tui import events, members, timeline
-from tui.draw.layout import render_plain
-from tui.formats import parse_time
+from tui.model import events, members, timeline
+from tui.model.formats import parse_time
+from tui.model.snapshot import FeedName, LastLoad, PageContent, Snapshot
+from tui.model.ui import UiState
+from tui.model.work import STATE_GROUPS
 from tui.pages import PAGES
-from tui.snapshot import FeedName, LastLoad, PageContent, Snapshot
-from tui.ui import UiState
-from tui.work import STATE_GROUPS
+from tui.widgets.layout import render_plain
 
 PAGE_SIZE = 1000
 """The most tasks in one answer."""
@@ -236,7 +236,7 @@ class MeshWatcher:
         return {"placements": placements, "events": before.events.add_entries(changes)}
 
     def _identify_limits(self, ui: UiState) -> Hashable | None:
-        return "all" if ui.screen == "cluster" and ui.page is None else None
+        return "all" if ui.screen in ("cluster", "batch") and ui.page is None else None
 
     async def _fetch_limits(self, _: UiState) -> Fields:
         return {"limits": tuple(await self.client.list_resources())}

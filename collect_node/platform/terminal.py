@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import locale
 import os
 import sys
 from collections.abc import Iterator
@@ -34,6 +35,16 @@ if sys.platform == "win32":
 else:
     import termios
     import tty
+
+
+def find_terminal_encoding() -> str:
+    """Return the encoding that the terminal of standard output understands.
+
+    In the locale C, Python writes UTF-8 of its own accord, which such a terminal may not understand.
+    """
+    if sys.platform != "win32" and sys.flags.utf8_mode and not os.environ.get("PYTHONUTF8"):
+        return locale.getencoding()
+    return sys.stdout.encoding
 
 
 def has_keyboard() -> bool:

@@ -20,7 +20,7 @@ import structlog
 from collect_node import AsyncClient
 from node.tuning import tune_interpreter
 from tests.node.running import RunningNode, wait_until_ready
-from tui.ui import UiState
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}

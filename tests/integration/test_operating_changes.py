@@ -16,7 +16,7 @@ from node.cli.tasks.show import format_task
 from tests.scenarios.mesh import wait_until
 from tests.support.mesh_settings import change_settings
 from tests.support.postgresql_replication import Replication, start_replication
-from tui.rows import describe_task
+from tui.model.rows import describe_task
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, v int); INSERT INTO {name} VALUES (1, 1);" for name in "ab")

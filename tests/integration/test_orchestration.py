@@ -25,7 +25,7 @@ from tests.scenarios.mesh import COMMAND, Mesh, fetch_task, submit_task, wait_fo
 from tests.support.live_view import render_small
 from tests.support.waiting import HANG_TIMEOUT
 from tests.tui.shapes import make_snapshot
-from tui.ui import UiState
+from tui.model.ui import UiState
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 

@@ -13,7 +13,7 @@ from tests.support.command_line import Capture, run_cli
 from tests.support.expired_tokens import COMMAND, expire_token, open_api
 from tests.support.live_view import render_small
 from tests.support.waiting import wait_until
-from tui.ui import TaskBatchRef, UiState
+from tui.model.ui import TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
 
 pytestmark = pytest.mark.slow

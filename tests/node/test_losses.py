@@ -32,8 +32,8 @@ from tests.node.running import RunningNode, module_node
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.lakes.formats import FORMATS
 from tui.actions import send_command
-from tui.snapshot import Snapshot
-from tui.ui import ControlCommand
+from tui.model.snapshot import Snapshot
+from tui.model.ui import ControlCommand
 
 __all__ = ["module_node"]
 

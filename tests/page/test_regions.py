@@ -20,7 +20,7 @@ from tests.scenarios.rights import needs_networks
 from tests.support.hostile_text import XSS_PAYLOAD
 from tests.support.live_view import list_page_texts
 from tests.support.regions import RegionMesh, make_slow_spec, write_source
-from tui.ui import Page, UiState
+from tui.model.ui import Page, UiState
 from tui.watcher import MeshWatcher
 
 REGIONS = {"berlin": "eu", "paris": "eu", "boston": "us", "denver": "us"}

@@ -14,7 +14,7 @@ from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_t
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 from tests.support.hostile_text import HOSTILE
 from tests.support.live_view import press_keys, render_text
-from tui.ui import UiState
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
 
 

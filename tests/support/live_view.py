@@ -10,13 +10,13 @@ from tui.actions import send_command
 from tui.draw.frame import draw_frame
 from tui.draw.header import MeshTab
 from tui.draw.scene import Scene
-from tui.draw.theme import Terminal
-from tui.keys import Quit, handle_key
-from tui.rows import name_task
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.keys import Quit, handle_key
+from tui.model.rows import name_task
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
+from tui.model.work import list_work
 from tui.watcher import MeshWatcher
-from tui.work import list_work
+from tui.widgets.theme import Terminal
 
 SNAPSHOT = make_snapshot()
 

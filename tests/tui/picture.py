@@ -22,10 +22,10 @@ from tests.tui.recordings import save_recording
 from tests.tui.svg import render_svg
 from tui.draw.frame import draw_frame
 from tui.draw.scene import Scene
-from tui.draw.theme import Terminal
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
+from tui.widgets.theme import Terminal
 
 COLUMNS = 140
 LINES = 40

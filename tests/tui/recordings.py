@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import MeshOverview, NodePlacement, ResourceUse
 from collect_node.schema.tasks import Task
-from tui.events import EventLog
-from tui.snapshot import LastLoad, Snapshot
-from tui.timeline import Sample
+from tui.model.events import EventLog
+from tui.model.snapshot import LastLoad, Snapshot
+from tui.model.timeline import Sample
 
 FOLDER = Path(__file__).parent / "recorded"
 FETCHED_AT = 100.0

@@ -4,9 +4,9 @@ from typing import Any
 
 from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview, Node
 from collect_node.schema.tasks import RecordCounts, Run, Shard, Task
-from tui.events import Entry, EventLog
-from tui.formats import parse_time
-from tui.snapshot import Snapshot
+from tui.model.events import Entry, EventLog
+from tui.model.formats import parse_time
+from tui.model.snapshot import Snapshot
 
 
 def make_node(name: str, **overrides: Any) -> Node:

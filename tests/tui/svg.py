@@ -49,7 +49,7 @@ SHAPES: dict[str, list[tuple[float, float, float, float]]] = {
 def render_svg(frame: Frame, title: str, theme: TerminalTheme = DARK, *, has_colours: bool = True) -> str:
     columns, rows = frame.lines[0].cell_len, len(frame.lines)
     console = Console(file=io.StringIO(), width=columns, height=rows)
-    elements = []
+    elements: list[str] = []
     for row, segments in enumerate(console.render_lines(frame)):
         column = 0
         for text, style, _ in segments:

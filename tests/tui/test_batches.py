@@ -13,8 +13,8 @@ from tests.scenarios.mesh import wait_until
 from tests.support.live_batches import open_shop
 from tests.support.live_view import list_work_names, press_keys, render_lines, render_small, render_text, type_keys
 from tests.tui.shapes import make_cluster, make_health, make_node, make_snapshot, make_task
-from tui.keys import handle_key
-from tui.ui import BulkCommand, TaskBatchRef, UiState
+from tui.model.keys import handle_key
+from tui.model.ui import BulkCommand, TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
 
 IMPORT = TaskBatchRef("default", "import")

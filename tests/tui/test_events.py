@@ -3,7 +3,7 @@
 from typing import Any
 
 from collect_node.schema.cluster import Event
-from tui.events import EventLog, record_event
+from tui.model.events import EventLog, record_event
 
 START = EventLog(since=0.0)
 
@@ -21,7 +21,7 @@ def test_successes_are_summed() -> None:
         *[{"state": "succeeded", "task": "t2", "name": "weather"}] * 2,
     )
     assert log.entries == ()
-    assert log.summarize_successes(30) == "In the last 30 s, 1,201 tasks and 2 runs of named tasks succeeded."
+    assert log.summarize_successes(30) == "In 30 s, 1,201 tasks and 2 runs of named tasks succeeded."
     assert START.summarize_successes(30) == ""
 
     after_gap = record_event(log, Event(id="9", kind="reset", data={}), 9)

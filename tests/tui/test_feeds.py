@@ -13,7 +13,7 @@ from tests.node.running import RunningNode, module_node
 from tests.support.live_view import list_work_names, render_text
 from tests.support.relay import Relay
 from tests.support.waiting import NEVER, wait_until
-from tui.ui import UiState
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
 
 __all__ = ["module_node"]

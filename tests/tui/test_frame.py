@@ -8,10 +8,10 @@ from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run
 from tests.support.live_view import render_lines, render_small, render_text
 from tests.tui.shapes import make_cluster, make_health, make_node, make_shard, make_snapshot, make_task
 from tui.draw.header import MeshTab
-from tui.events import Entry, EventLog
-from tui.keys import handle_key
-from tui.snapshot import Snapshot
-from tui.ui import ControlCommand, Page, UiState
+from tui.model.events import Entry, EventLog
+from tui.model.keys import handle_key
+from tui.model.snapshot import Snapshot
+from tui.model.ui import ControlCommand, Page, UiState
 
 LARGE_SNAPSHOT = make_snapshot(
     cluster=make_cluster(

@@ -6,9 +6,9 @@ import pytest
 from tests.support.live_view import SNAPSHOT, type_keys
 from tests.tui.shapes import make_shard, make_snapshot, make_task
 from tui.keyboard import parse_keys
-from tui.keys import Quit, handle_key
-from tui.snapshot import Snapshot
-from tui.ui import ControlCommand, Page, UiState
+from tui.model.keys import Quit, follow_selection, handle_key
+from tui.model.snapshot import Snapshot
+from tui.model.ui import ControlCommand, Page, UiState
 
 
 def test_arrows_stay_inside_the_list() -> None:
@@ -151,3 +151,10 @@ def test_esc_returns_to_the_same_row_and_then_removes_the_filter() -> None:
 )
 def test_the_answer_about_the_background_is_not_taken_for_keys(answer: bytes, keys: list[str]) -> None:
     assert parse_keys(b"j\x1b]11;" + answer + b"q") == ["j", *keys, "q"]
+
+
+def test_the_cursor_follows_its_task_when_the_order_changes() -> None:
+    before = make_snapshot(tasks=(make_task("first"), make_task("second")))
+    after = make_snapshot(tasks=(make_task("first", "paused"), make_task("second")))
+    assert follow_selection(UiState(), before, after).cursor == 1
+    assert follow_selection(UiState(), before, make_snapshot(tasks=(make_task("other"),))).cursor == 0

@@ -21,9 +21,9 @@ from tests.support.live_view import list_page_texts, list_work_names, render_lin
 from tests.support.waiting import HANG_TIMEOUT
 from tui.actions import send_command
 from tui.draw.header import MeshTab
-from tui.keys import handle_key
+from tui.model.keys import handle_key
+from tui.model.ui import ControlCommand, Page, UiState
 from tui.pages import MESH_PAGES, TASK_PAGES
-from tui.ui import ControlCommand, Page, UiState
 from tui.watcher import SCROLL_ROWS, MeshWatcher
 
 ENVIRON = {name: os.environ[name] for name in ("PATH", "XDG_STATE_HOME")} | {"COLUMNS": "150"}

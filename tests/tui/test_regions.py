@@ -6,9 +6,9 @@ from collect_node.region_status import format_conflict
 from collect_node.schema.cluster import Conflict, ConflictChange, Region
 from tests.support.live_view import render_small
 from tests.tui.shapes import make_cluster, make_node, make_snapshot
-from tui import members
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model import members
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
 
 AT = "2026-01-01T10:20:30.456Z"
 

@@ -12,8 +12,8 @@ from tests.node.running import RunningNode, module_node
 from tests.scenarios.mesh import wait_until
 from tests.support.live_batches import open_shop
 from tests.support.live_view import list_page_texts, list_work_names, press_keys, render_small
-from tui.keys import READ_ONLY
-from tui.ui import Page, UiState
+from tui.model.keys import READ_ONLY
+from tui.model.ui import Page, UiState
 from tui.watcher import MeshWatcher
 
 __all__ = ["module_node"]

@@ -20,8 +20,8 @@ from tests.scenarios.mesh import wait_until
 from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_health, make_node, make_snapshot, make_task
 from tui.draw.header import MeshTab
-from tui.snapshot import Snapshot
-from tui.ui import Page, UiState
+from tui.model.snapshot import Snapshot
+from tui.model.ui import Page, UiState
 from tui.watcher import MeshWatcher
 
 LOAD = {"cpu": 0.5, "running": 2, "disk_free": 3 * 2**29, "disk_total": 2**36, "failed_jobs": 7}

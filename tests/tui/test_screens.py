@@ -13,11 +13,11 @@ from rich.console import Console
 from tests.tui.recordings import FETCHED_AT, load_recording, multiply_nodes
 from tui.draw.frame import Frame, draw_frame
 from tui.draw.scene import Scene
-from tui.draw.theme import NODE_FILLS, Terminal
-from tui.formats import format_number
-from tui.keys import handle_key
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.formats import format_number
+from tui.model.keys import handle_key
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
+from tui.widgets.theme import NODE_FILLS, Terminal
 
 SIZES = [(60, 16), (80, 24), (100, 30), (110, 30), (120, 36), (160, 48), (240, 70), (60, 70), (240, 16)]
 CHINESE = "上海仓库的订单与库存每日同步任务"
@@ -145,7 +145,7 @@ def test_old_data_is_grey_and_says_so() -> None:
     text = "\n".join(line.plain for line in frame.lines)
     assert "No answer for 40 s" in text
     assert "healthy" not in text.partition("Rows/s")[0]
-    assert text.count("40 s old") == 5, "both graphs, the nodes, the work and the limits"
+    assert text.count("40 s old") == 6, "all panels but the events, which have their times"
     assert "░" in text
     nodes = [line for line in frame.lines if " alive " in line.plain]
     assert {span.style for line in nodes for span in line.spans} <= {"quiet", "line", ""}

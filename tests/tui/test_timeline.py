@@ -2,7 +2,7 @@
 
 from collect_node.schema.cluster import History, MeshOverview
 from tests.tui.shapes import make_cluster, make_node
-from tui.timeline import EMPTY_TIMELINE, add_history, add_overview
+from tui.model.timeline import EMPTY_TIMELINE, add_history, add_overview
 
 
 def make_overview(second: int, **rates: float | None) -> MeshOverview:

@@ -7,12 +7,12 @@ import pytest
 from collect_node.schema.cluster import Concern, DataVerdict, MeshHealth
 from tests.support.live_view import list_work_names, render_text
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
-from tui import members, rows
 from tui.draw.header import judge_data, judge_mesh
-from tui.draw.table import find_visible_rows
-from tui.formats import format_number
-from tui.snapshot import Snapshot
-from tui.ui import SORTS, UiState
+from tui.model import members, rows
+from tui.model.formats import format_number
+from tui.model.snapshot import Snapshot
+from tui.model.ui import SORTS, UiState
+from tui.widgets.table import find_visible_rows
 
 
 def test_header_tells_health_rates_and_age() -> None:

@@ -1,14 +1,9 @@
 """Draws the screens of `collect top` as lines of an exact size. Pure.
 
-    frame     the whole screen: the header, the body and the bottom line
-    header    the tabs, the verdict and the age of the data
-    overview  the first screen, and which panels it has at which size
-    graphs, mesh, work, attention   its panels
-    details   the screens of one node, task or batch, and the pages
-    scene     what all panels are drawn from
-    table     tables that drop columns to fit
-    layout    lines, frames and bars
-    theme     the colours and characters for each kind of terminal
-
-A panel names its styles, such as "warn", and uses any character. `theme` then adapts both to the terminal.
+frame     the whole screen: the header, the body and the bottom line
+header    the tabs, the verdict and the age of the data
+overview  the first screen, and which panels it has at which size
+graphs, mesh, work, attention   its panels
+details   the screens of one node, task or batch, and the pages
+scene     what all panels are drawn from
 """

@@ -1,16 +1,29 @@
 """Draws what needs the user's attention, and what has happened."""
 
+import itertools
 from collections.abc import Sequence
 
 from rich.text import Text
 
-from tui.draw.layout import Area, Lines, Panel, draw_panel, fit, join_texts, render_plain, render_title, spread, wrap
 from tui.draw.scene import Scene
-from tui.draw.table import describe_hidden_rows
-from tui.draw.theme import SYMBOLS
-from tui.events import Entry
-from tui.formats import format_clock_time
-from tui.problems import Problem
+from tui.model.events import Entry
+from tui.model.formats import format_clock_time
+from tui.model.problems import Problem
+from tui.widgets.layout import (
+    Area,
+    Lines,
+    Panel,
+    draw_panel,
+    fade_text,
+    fit_text,
+    join_texts,
+    render_plain,
+    render_title,
+    spread_texts,
+    wrap_text,
+)
+from tui.widgets.table import describe_hidden_rows
+from tui.widgets.theme import SYMBOLS
 
 MAX_REMEDY_LINES = 3
 _GLUE = "\ue000"
@@ -25,14 +38,15 @@ def draw_problems(scene: Scene, area: Area, cursor: int | None, *, is_full: bool
         cursor = min(cursor, len(problems) - 1)
     width, height = area.inner_width, area.inner_height
 
-    # The details take what room the titles and the remedies leave.
-    for detail_lines in (height,) if is_full else (3, 2, 1):
-        blocks = [draw_problem(scene, problem, width, detail_lines, is_full=is_full) for problem in problems[:height]]
-        if sum(map(len, blocks)) <= height:
-            break
-    blocks += [
-        draw_problem(scene, each, width, detail_lines, is_full=is_full) for each in problems[height : (cursor or 0) + 1]
-    ]
+    def draw_blocks(detail_lines: int) -> list[Lines]:
+        reached = problems[: max(height, (cursor or 0) + 1)]
+        return [draw_problem(scene, problem, width, detail_lines, is_full=is_full) for problem in reached]
+
+    def count_fitting(blocks: list[Lines]) -> int:
+        return sum(total <= height for total in itertools.accumulate(map(len, blocks)))
+
+    # The details get as many lines as they can without pushing a problem out.
+    blocks = draw_blocks(height) if is_full else max(map(draw_blocks, (3, 2, 1)), key=count_fitting)
 
     first = 0
     while cursor and first < cursor and sum(map(len, blocks[first : cursor + 1])) > height:
@@ -60,6 +74,7 @@ def draw_problems(scene: Scene, area: Area, cursor: int | None, *, is_full: bool
         more=describe_hidden_rows(first, len(problems) - first - shown),
         selected=selected,
         border="line" if cursor is None else "accent",
+        age="" if scene.snapshot.trouble else scene.describe_age("overview"),
     )
     return draw_panel(panel, area)
 
@@ -68,21 +83,21 @@ def _draw_all_clear(scene: Scene, width: int) -> Lines:
     if scene.describe_age("overview"):
         return [render_plain("Nothing is known of the last seconds.", "warn")]
     if not scene.cluster.scanned:
-        return wrap(render_plain("No problem is known, but not all nodes have reported.", "quiet"), width)
+        return wrap_text(render_plain("No problem is known, but not all nodes have reported.", "quiet"), width)
     verdict = scene.cluster.verdict
-    headline = [] if verdict is None else wrap(render_plain(f"  {verdict.headline}.", "quiet"), width, indent="  ")
+    headline = [] if verdict is None else wrap_text(render_plain(f"  {verdict.headline}.", "quiet"), width, indent="  ")
     return [Text.assemble(("● ", "good"), "Nothing needs you."), *headline]
 
 
 def draw_problem(scene: Scene, problem: Problem, width: int, detail_lines: int, *, is_full: bool = False) -> Lines:
     """Draw the title of a problem with its age, up to `detail_lines` of its detail, and its remedy."""
     age = render_plain("" if problem.since is None else scene.format_time_since(problem.since), "quiet")
-    title_lines = detail_lines if is_full else max(2, detail_lines) if not problem.detail else 1
-    first, *rest = wrap(_render_heading(problem), width - age.cell_len - 2, title_lines, indent="  ")
+    title_lines = 1 if problem.detail and not is_full else max(2, detail_lines)
+    first, *rest = wrap_text(_render_heading(problem), width - age.cell_len - 2, title_lines, indent="  ")
 
-    detail = wrap(scene.render_sentence(problem.detail, "quiet"), width - 2, detail_lines)
+    detail = wrap_text(scene.render_sentence(problem.detail, "quiet"), width - 2, detail_lines)
     remedy = _draw_remedy(problem, width, detail_lines if is_full else MAX_REMEDY_LINES)
-    return [spread(first, age, width), *rest, *(Text.assemble("  ", line) for line in detail), *remedy]
+    return [spread_texts(first, age, width), *rest, *(Text.assemble("  ", line) for line in detail), *remedy]
 
 
 def _render_heading(problem: Problem) -> Text:
@@ -105,7 +120,7 @@ def _draw_remedy(problem: Problem, width: int, height: int) -> Lines:
                 text.plain = text.plain.replace(" ", _GLUE)
         remedy.append_text(text)
 
-    lines = wrap(remedy, width - 2, height, indent="  ")
+    lines = wrap_text(remedy, width - 2, height, indent="  ")
     for line in lines:
         line.plain = line.plain.replace(_GLUE, " ")
     return [Text.assemble("  ", line) for line in lines]
@@ -123,8 +138,10 @@ def draw_worst_problem(scene: Scene, width: int) -> Lines:
         [_render_heading(worst), render_plain(age, "quiet"), scene.render_sentence(worst.detail, "quiet")]
     )
     more = render_plain(f"+{len(problems) - 1} in :warnings" if len(problems) > 1 else "", "warn")
-    lines = [spread(heading, more, width - 2), *_draw_remedy(worst, width - 2, 2)]
-    return [fit(Text.assemble(" ", line), width) for line in lines]
+    lines = [spread_texts(heading, more, width - 2), *_draw_remedy(worst, width - 2, 2)]
+    if scene.describe_age("overview") and not scene.snapshot.trouble:
+        lines = list(map(fade_text, lines))
+    return [fit_text(Text.assemble(" ", line), width) for line in lines]
 
 
 def draw_events(scene: Scene, area: Area, cursor: int | None = None) -> Lines:
@@ -135,7 +152,7 @@ def draw_events(scene: Scene, area: Area, cursor: int | None = None) -> Lines:
 
     def draw_entry(time: str, entry: Entry, height: int = 1) -> Lines:
         head = Text.assemble((time.rjust(margin), "quiet"), "  ", (_EVENT_SYMBOLS[entry.tone], entry.tone), " ")
-        first, *rest = wrap(scene.render_sentence(entry.text), area.inner_width - head.cell_len, height)
+        first, *rest = wrap_text(scene.render_sentence(entry.text), area.inner_width - head.cell_len, height)
         return [Text.assemble(head, first), *(Text.assemble(" " * head.cell_len, line) for line in rest)]
 
     summary = log.summarize_successes(scene.mesh_time)

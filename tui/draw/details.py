@@ -10,30 +10,31 @@ from collect_node.schema.cluster import Node
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Task
 from collect_node.site_status import format_summary, summarize_sites
-from tui import members, rows, task_batches
 from tui.draw.attention import draw_events, draw_problem, draw_problems
-from tui.draw.layout import (
+from tui.draw.scene import Scene
+from tui.draw.work import draw_batch_progress, draw_progress, draw_work, render_recent_runs
+from tui.model import members, rows, task_batches
+from tui.model.formats import format_counts, format_duration, format_number, format_size, parse_time
+from tui.model.keys import get_page_content
+from tui.model.problems import list_batch_problems
+from tui.model.snapshot import PageContent, PageRow
+from tui.model.tables import describe_use
+from tui.model.ui import Page
+from tui.widgets.layout import (
     Area,
     Lines,
     Panel,
     draw_panel,
-    fill,
-    fit,
+    fill_block,
+    fit_text,
     join_texts,
     render_bar,
     render_plain,
     render_state,
     render_title,
-    wrap,
+    wrap_text,
 )
-from tui.draw.scene import Scene
-from tui.draw.table import Column, Row, describe_hidden_rows, draw_listing, name_column, number_column, text_column
-from tui.draw.work import draw_batch_progress, draw_progress, draw_work, render_recent_runs
-from tui.formats import format_counts, format_duration, format_number, format_size, parse_time
-from tui.keys import get_page_content
-from tui.problems import list_batch_problems
-from tui.snapshot import PageContent, PageRow
-from tui.ui import Page
+from tui.widgets.table import Column, Row, describe_hidden_rows, draw_listing, name_column, number_column, text_column
 
 MIN_LIST_HEIGHT = 5
 """The lines that the details leave for the list below them."""
@@ -83,16 +84,16 @@ def _draw_details(scene: Scene, title: Text, details: Details, area: Area, *, ag
 
     lines = []
     for name, value in shown.items():
-        wrapped = wrap(value, area.inner_width - margin, 1 + spare)
+        wrapped = wrap_text(value, area.inner_width - margin, 1 + spare)
         spare -= len(wrapped) - 1
-        for label, line in zip(fill([render_plain(name, "quiet")], margin, len(wrapped)), wrapped, strict=True):
+        for label, line in zip(fill_block([render_plain(name, "quiet")], margin, len(wrapped)), wrapped, strict=True):
             lines.append(Text.assemble(label, line))
     height = min(len(lines), room) + area.frame_lines
     return draw_panel(Panel(title, lines, age=age or scene.describe_age("overview")), area.resize(height=height))
 
 
 def _draw_notice(text: str, area: Area, style: str = "quiet") -> Lines:
-    return fill([Text.assemble(" ", line) for line in wrap(render_plain(text, style), area.width - 2)], *area[:2])
+    return [Text.assemble(" ", line) for line in wrap_text(render_plain(text, style), area.width - 2)]
 
 
 # ---- a node
@@ -170,6 +171,11 @@ def draw_batch(scene: Scene, area: Area) -> Lines:
         "status": join_texts([render_state(batch.state), ended, rate, format_count(batch.records, "row")], "   "),
         "progress": "" if isinstance(progress, Text) else progress(PROGRESS_WIDTH),
         "tasks": task_batches.format_batch_states(batch),
+        "limits": "; ".join(
+            f"{use.name}: {format_count(use.backlog, 'task')} waiting, {describe_use(use)}"
+            for use in scene.snapshot.limits
+            if use.backlog and use.tenant == batch.tenant and batch.tasks.get("pending")
+        ),
     }
     incomplete = render_plain("" if batch.complete else task_batches.INCOMPLETE, "warn")
     title = render_title(f"Batch {task_batches.name_batch(batch, scene.snapshot)}", incomplete)
@@ -180,7 +186,7 @@ def draw_batch(scene: Scene, area: Area) -> Lines:
     room = area.height - len(lines) - MIN_LIST_HEIGHT - least_cause_height
     for problem in list_batch_problems(batch, lists_failures=False):
         block = draw_problem(scene, problem, area.width - 2, 4 if batch.outages else 1, is_full=bool(batch.outages))
-        lines += [fit(Text.assemble(" ", line), area.width) for line in block[: max(0, room)]]
+        lines += [fit_text(Text.assemble(" ", line), area.width) for line in block[: max(0, room)]]
         room -= len(block)
 
     if causes:
@@ -339,7 +345,7 @@ def _wrap_lines(texts: Sequence[Text], area: Area) -> tuple[Lines, int]:
     for count, text in enumerate(texts):
         if len(lines) >= area.inner_height:
             return lines, count
-        lines += wrap(text, area.inner_width, indent="  ") or [Text()]
+        lines += wrap_text(text, area.inner_width, indent="  ") or [Text()]
     return lines, len(texts)
 
 

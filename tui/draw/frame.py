@@ -7,29 +7,29 @@ from rich.segment import Segment
 from rich.text import Text
 
 from collect_node.plurals import format_count
-from tui import keys, rows
 from tui.draw import details
 from tui.draw.attention import draw_worst_problem
 from tui.draw.header import MeshTab, draw_header, draw_mesh_tabs
-from tui.draw.layout import (
+from tui.draw.mesh import draw_mesh
+from tui.draw.overview import MIN_HEIGHT_FOR_GRAPHS, draw_overview
+from tui.draw.scene import Scene
+from tui.draw.work import draw_work
+from tui.model import keys, rows
+from tui.model.ui import BulkCommand, Command, RowCommand
+from tui.widgets.layout import (
     Area,
     Lines,
     Panel,
     choose_fitting,
     draw_panel,
-    fill,
+    fill_block,
     join_texts,
     render_plain,
     render_title,
-    spread,
-    wrap,
+    spread_texts,
+    wrap_text,
 )
-from tui.draw.mesh import draw_mesh
-from tui.draw.overview import MIN_HEIGHT_FOR_GRAPHS, draw_overview
-from tui.draw.scene import Scene
-from tui.draw.theme import Terminal, adapt_characters, build_theme
-from tui.draw.work import draw_work
-from tui.ui import BulkCommand, Command, RowCommand
+from tui.widgets.theme import Terminal, adapt_characters, build_theme
 
 MIN_BOXED_WIDTH = 110
 MIN_BOXED_HEIGHT = 30
@@ -69,20 +69,22 @@ def draw_frame(scene: Scene, width: int, height: int, mesh_tabs: Sequence[MeshTa
 
     bottom = _draw_bottom(scene, area.width - 2)
     body_area = area.resize(height=area.height - len(header) - len(bottom))
-    body = fill(_draw_body(scene, body_area, has_graphs=has_graphs), body_area.width, body_area.height)
+    body = fill_block(_draw_body(scene, body_area, has_graphs=has_graphs), body_area.width, body_area.height)
     lines = [*header, *body, *(Text.assemble(" ", line) for line in bottom)]
-    return Frame(fill(lines, width, height), scene.terminal)
+    return Frame(fill_block(lines, width, height), scene.terminal)
 
 
 def _draw_body(scene: Scene, area: Area, *, has_graphs: bool) -> Lines:
     ui = scene.ui
     if ui.unconfirmed is not None and ui.unconfirmed.losses:
         losses = [
-            line for text in ui.unconfirmed.losses.split("\n") for line in wrap(render_plain(text), area.inner_width)
+            line
+            for text in ui.unconfirmed.losses.split("\n")
+            for line in wrap_text(render_plain(text), area.inner_width)
         ]
         return draw_panel(Panel(render_title("This would destroy data"), losses, border="warn"), area)
     if scene.snapshot.cluster is None:
-        return wrap(render_plain(f" {scene.snapshot.trouble or 'asking…'}", "warn"), area.width, indent=" ")
+        return wrap_text(render_plain(f" {scene.snapshot.trouble or 'asking…'}", "warn"), area.width, indent=" ")
     if ui.page is not None:
         return details.draw_page(scene, ui.page, area)
     if ui.screen == "cluster":
@@ -105,14 +107,14 @@ def _draw_bottom(scene: Scene, width: int) -> Lines:
     ui = scene.ui
     if ui.unconfirmed is not None:
         question = render_plain(_format_question(scene, ui.unconfirmed), "badge.warn")
-        return wrap(join_texts([question, _ANSWERS], "  "), width, 3)
+        return wrap_text(join_texts([question, _ANSWERS], "  "), width, 3)
     if ui.typing is not None:
         return [render_plain(f"/{ui.typing}▏")]
     if ui.command is not None:
         views = " ".join(view for view in keys.list_views(scene.snapshot) if view.startswith(ui.command))
         return [join_texts([f":{ui.command}▏", render_plain(views, "quiet")], "   ")]
     if ui.message:
-        return wrap(render_plain(ui.message), width, 3)
+        return wrap_text(render_plain(ui.message), width, 3)
 
     def render_keys(hints: Sequence[tuple[str, str]]) -> Text:
         return join_texts([Text.assemble((key, "accent"), (f" {words}", "quiet")) for key, words in hints], "   ")
@@ -122,7 +124,7 @@ def _draw_bottom(scene: Scene, width: int) -> Lines:
     right = render_keys([(":", "views"), ("?", "help"), ("q", "quit")][0 if width >= MIN_BOXED_WIDTH else 1 :])
     hints = keys.list_hints(ui, scene.snapshot)
     forms = (join_texts([choices, render_keys(hints[:count])], "   ") for count in reversed(range(len(hints) + 1)))
-    return [spread(choose_fitting(forms, width - right.cell_len - 3) or choices, right, width)]
+    return [spread_texts(choose_fitting(forms, width - right.cell_len - 3) or choices, right, width)]
 
 
 def _format_question(scene: Scene, command: Command) -> str:

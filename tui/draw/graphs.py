@@ -8,11 +8,21 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from tui import members
-from tui.draw.layout import Area, Lines, Panel, choose_fitting, draw_panel, fit, join_texts, render_plain, spread
 from tui.draw.scene import Scene
-from tui.formats import format_number, format_round_number
-from tui.timeline import STEP, Sample
+from tui.model import members
+from tui.model.formats import format_number, format_round_number
+from tui.model.timeline import STEP, Sample
+from tui.widgets.layout import (
+    Area,
+    Lines,
+    Panel,
+    choose_fitting,
+    draw_panel,
+    fit_text,
+    join_texts,
+    render_plain,
+    spread_texts,
+)
 
 BLOCKS = " ▁▂▃▄▅▆▇█"
 """A cell that is filled from below, in eighths."""
@@ -43,7 +53,7 @@ class Stack(NamedTuple):
 
 def draw_row_graph(scene: Scene, area: Area) -> Lines:
     """Draw the rows per second, with a band for each node, or in a large mesh for each region."""
-    colours = scene.colours if scene.terminal.colours else {}
+    colours = scene.colours if _has_bands(scene) else {}
 
     def build_stack(sample: Sample) -> Stack:
         rates = Counter[str]()
@@ -69,7 +79,7 @@ def draw_task_graph(scene: Scene, area: Area) -> Lines:
     def build_stack(sample: Sample) -> Stack | None:
         if sample.tasks is None:
             return None
-        failed = 0.0 if has_two_graphs else min(sample.failed or 0.0, sample.tasks)
+        failed = 0.0 if has_two_graphs or not _has_bands(scene) else min(sample.failed or 0.0, sample.tasks)
         return Stack([("bad", failed), ("good", sample.tasks - failed)], sample.missing_tasks)
 
     def build_failure_stack(sample: Sample) -> Stack | None:
@@ -92,10 +102,15 @@ def draw_task_graph(scene: Scene, area: Area) -> Lines:
     margin = " " * (SCALE_WIDTH + 1)
     lines = [
         *_draw_plot(stacks, height - 2),
-        Text.assemble(margin, spread(failures, peak_text, len(stacks))),
+        Text.assemble(margin, spread_texts(failures, peak_text, len(stacks))),
         Text.assemble(margin, *draw_stacks(failure_stacks, peak or 1.0, 1)),
     ]
     return _draw_with_axis(scene, Panel(title, lines), area)
+
+
+def _has_bands(scene: Scene) -> bool:
+    """Check whether the graphs have colours. Without, they show totals, because bands could not be told apart."""
+    return scene.terminal.is_unicode and bool(scene.terminal.colours) and not scene.describe_age("overview")
 
 
 def _render_rate(scene: Scene, name: str, rate: float) -> Text:
@@ -145,7 +160,7 @@ def _draw_plot(stacks: Sequence[Stack | None], height: int) -> Lines:
     lines = []
     for number, line in enumerate(draw_stacks(stacks, top, height)):
         mark = render_plain(format_round_number(marks[number]) if number in marks else "", "quiet")
-        lines.append(Text.assemble(fit(mark, SCALE_WIDTH, is_right_aligned=True), " ", line))
+        lines.append(Text.assemble(fit_text(mark, SCALE_WIDTH, is_right_aligned=True), " ", line))
     return lines
 
 
@@ -212,5 +227,5 @@ def _draw_with_axis(scene: Scene, panel: Panel, area: Area) -> Lines:
     panel = panel._replace(note=note, age=scene.describe_age("overview"))
     if not area.is_boxed:
         return draw_panel(panel._replace(lines=[*panel.lines, axis]), area)
-    bottom = Text.assemble(("╰", "line"), fit(axis, area.width - 2), ("╯", "line"))
+    bottom = Text.assemble(("╰", "line"), fit_text(axis, area.width - 2), ("╯", "line"))
     return [*draw_panel(panel, area)[:-1], bottom]

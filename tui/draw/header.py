@@ -9,13 +9,13 @@ from rich.text import Text
 from collect_node.plurals import format_count
 from collect_node.region_status import list_unreachable_regions
 from collect_node.schema.cluster import CONFLICTS, MeshOverview
-from tui import members
-from tui.draw.layout import Lines, choose_fitting, fade, fit, join_texts, render_plain, spread
 from tui.draw.scene import Scene
-from tui.draw.theme import SYMBOLS
-from tui.formats import format_duration, format_number
-from tui.keys import find_tab, list_tabs
-from tui.snapshot import Snapshot
+from tui.model import members
+from tui.model.formats import format_duration, format_number
+from tui.model.keys import find_tab, list_tabs
+from tui.model.snapshot import Snapshot
+from tui.widgets.layout import Lines, choose_fitting, fade_text, fit_text, join_texts, render_plain, spread_texts
+from tui.widgets.theme import SYMBOLS
 
 _VERDICT_TONES = {"good": "good", "idle": "quiet", "paused": "held", "warning": "warn", "failed": "bad"}
 _VERDICT_TEXTS = {
@@ -72,6 +72,8 @@ def judge_mesh(snapshot: Snapshot, now: float) -> Badge:
     tone = "bad" if any(concern.failing for concern in of_nodes) else "warn"
     if answering < total:
         return Badge(tone, count, short=f"{answering} of {total} up")
+    if all(node.paused for node in cluster.nodes):
+        return Badge("warn", "All nodes are paused", count, "Nodes paused")
     if of_nodes:
         return Badge(tone, "Mesh is failing" if tone == "bad" else "Mesh needs attention", count, "Check the mesh")
     return Badge("good", "Mesh is healthy", count, "Mesh is well")
@@ -110,7 +112,7 @@ def draw_mesh_tabs(tabs: Sequence[MeshTab], scene: Scene, width: int) -> Text:
     long, short = (
         join_texts([render_tab(tab, has_text=has_text) for tab in tabs], "   ") for has_text in (True, False)
     )
-    return fit(Text.assemble(" ", choose_fitting([long], width - 1) or short), width)
+    return fit_text(Text.assemble(" ", choose_fitting([long], width - 1) or short), width)
 
 
 def draw_header(scene: Scene, width: int, *, has_tabs: bool, has_rates: bool) -> Lines:
@@ -127,21 +129,21 @@ def draw_header(scene: Scene, width: int, *, has_tabs: bool, has_rates: bool) ->
     age = _render_age(scene)
     if not has_tabs:
         verdicts = _render_verdicts(scene, room - age.cell_len - 2, brand=_BRAND)
-        lines = [spread(verdicts, age, room)]
+        lines = [spread_texts(verdicts, age, room)]
         if has_rates and scene.snapshot.cluster is not None:
             lines.append(_render_figures(scene, room, has_rates=True))
-        return [fit(Text.assemble(" ", line), width) for line in lines]
+        return [fit_text(Text.assemble(" ", line), width) for line in lines]
 
     tabs = join_texts([_BRAND, *_render_tabs(scene)])
     source = Text.assemble(render_plain(f"{urlsplit(scene.snapshot.url).netloc} · ", "quiet"), age)
-    first = spread(tabs, choose_fitting([source], room - tabs.cell_len - 2) or age, room)
+    first = spread_texts(tabs, choose_fitting([source], room - tabs.cell_len - 2) or age, room)
 
     least = _render_figures(scene, 0, has_rates=has_rates) if scene.snapshot.cluster else Text()
     verdicts = _render_verdicts(scene, room - least.cell_len - 3)
     figures = (
         _render_figures(scene, room - verdicts.cell_len - 3, has_rates=has_rates) if scene.snapshot.cluster else Text()
     )
-    return [fit(Text.assemble(" ", line), width) for line in (first, spread(verdicts, figures, room))]
+    return [fit_text(Text.assemble(" ", line), width) for line in (first, spread_texts(verdicts, figures, room))]
 
 
 def _render_age(scene: Scene) -> Text:
@@ -207,7 +209,7 @@ def _render_figures(scene: Scene, width: int, *, has_rates: bool) -> Text:
 
     def join_figures(caveat: str) -> Text:
         figures = join_texts([render_plain(caveat, "warn"), *rates, *counts.values()], "   ")
-        return fade(figures) if scene.describe_age("overview") else figures
+        return fade_text(figures) if scene.describe_age("overview") else figures
 
     for dropped in ("paused", "scheduled", "failed", "pending", "running"):
         if figures := choose_fitting(map(join_figures, caveats), width):

@@ -8,33 +8,33 @@ from rich.text import Text
 from collect_node.plurals import format_count
 from collect_node.region_status import describe_takeover
 from collect_node.schema.cluster import Node, Region
-from tui import members
 from tui.draw.graphs import Stack, draw_stacks
-from tui.draw.layout import (
+from tui.draw.scene import Scene
+from tui.model import members
+from tui.model.formats import format_clock_time, format_duration, format_number, format_size, parse_time
+from tui.model.members import SlotShare
+from tui.model.timeline import read_row_rate
+from tui.widgets.layout import (
     Area,
     Lines,
     Panel,
-    centre,
+    centre_text,
     choose_fitting,
     divide_evenly,
     draw_panel,
-    fade,
-    fill,
-    fit,
+    fade_text,
+    fill_block,
+    fit_text,
     join_texts,
     place_side_by_side,
     render_bar,
     render_plain,
     render_state,
     render_title,
-    spread,
-    wrap,
+    spread_texts,
+    wrap_text,
 )
-from tui.draw.scene import Scene
-from tui.draw.table import Column, Listing, Row, draw_listing, name_column, number_column, text_column
-from tui.formats import format_clock_time, format_duration, format_number, format_size, parse_time
-from tui.members import SlotShare
-from tui.timeline import read_row_rate
+from tui.widgets.table import Column, Listing, Row, draw_listing, name_column, number_column, text_column
 
 OWN_SLOTS = "▀"
 MOVED_SLOTS = "▘"
@@ -116,7 +116,7 @@ def _get_selected_node(scene: Scene) -> Node | None:
 def _count_answering(scene: Scene, nodes: Sequence[Node], total: int, *, is_short: bool = False) -> Text:
     """Say how many nodes answer, in a colour if some do not."""
     answering = sum(members.is_answering(node, scene.cluster) for node in nodes)
-    style = "quiet" if answering == total else "warn" if answering else "bad"
+    style = {0: "bad", total: "quiet"}.get(answering, "warn")
     return render_plain(f"{answering} of {total if is_short else format_count(total, 'node')} up", style)
 
 
@@ -162,7 +162,7 @@ def _draw_strips(scene: Scene, width: int) -> Lines:
     """Draw the slots of each region. A single node has no strip, and shows how to add another."""
     regions = members.list_regions(scene.cluster)
     if len(scene.cluster.nodes) == 1 and len(regions) == 1:
-        return [] if scene.cluster.tenant else wrap(render_plain(ADD_A_NODE, "quiet"), width, 2)
+        return [] if scene.cluster.tenant else wrap_text(render_plain(ADD_A_NODE, "quiet"), width, 2)
     if len(regions) == 1:
         return _draw_strip(scene, regions[0], width)
 
@@ -174,7 +174,7 @@ def _draw_strips(scene: Scene, width: int) -> Lines:
             _describe_lag(scene, region),
         ]
         strip = _draw_strip(scene, region, width - label_width)
-        lines += place_side_by_side(fill(labels, label_width, 2), fill(strip, width - label_width, 2))
+        lines += place_side_by_side(fill_block(labels, label_width, 2), fill_block(strip, width - label_width, 2))
     return lines
 
 
@@ -212,7 +212,7 @@ def _draw_strip(scene: Scene, region: Region, width: int) -> Lines:
             character = OWN_SLOTS if share.holder == share.owner else MOVED_SLOTS
             strip.append(character * (cells - gap), f"fill.{scene.colours.get(share.holder, 'idle')}")
         strip.append(" " * gap)
-        labels.append_text(fit(choose_fitting(_list_share_labels(scene, share), cells - 1), cells))
+        labels.append_text(fit_text(choose_fitting(_list_share_labels(scene, share), cells - 1), cells))
     return [strip, labels]
 
 
@@ -290,9 +290,9 @@ def _draw_link(scene: Scene, region: Region, height: int) -> Lines:
         texts = [Text(), render_plain("connected", "good"), arrow, render_plain("lag of copies", "quiet"), Text(lag)]
 
     if scene.describe_age("overview"):
-        texts = list(map(fade, texts))
-    lines = [*[Text()] * ((height - len(texts)) // 2), *(centre(text, LINK_WIDTH) for text in texts)]
-    return fill(lines, LINK_WIDTH, height)
+        texts = list(map(fade_text, texts))
+    lines = [*[Text()] * ((height - len(texts)) // 2), *(centre_text(text, LINK_WIDTH) for text in texts)]
+    return fill_block(lines, LINK_WIDTH, height)
 
 
 def _draw_takeover(scene: Scene, region: Region) -> Lines:
@@ -323,15 +323,17 @@ def _draw_bars(scene: Scene, width: int, height: int) -> Lines:
         nodes = sorted(_list_nodes(scene, region), key=lambda node: node.name)
         name = Text.assemble(("■ ", f"fill.{colours[region.name]}"), render_plain(region.name, "strong"))
         count = _count_answering(scene, nodes, region.nodes, is_short=True)
-        labels = [spread(name, count, REGION_LABEL_WIDTH - 2), Text.assemble("  ", _describe_lag(scene, region))]
+        labels = [spread_texts(name, count, REGION_LABEL_WIDTH - 2), Text.assemble("  ", _describe_lag(scene, region))]
 
         if _is_unreachable(region):
-            bars = wrap(render_plain(describe_takeover(region) or "", "warn"), room, block_height)
+            bars = wrap_text(render_plain(describe_takeover(region) or "", "warn"), room, block_height)
         else:
             # The bars lose their gaps if they do not fit, and then continue in further rows.
             bars_height = block_height - 1 if block_height > 2 else block_height
             bars = _draw_region_bars(scene, nodes, room, bars_height, has_gaps=2 * most <= room)
-        lines += place_side_by_side(fill(labels, REGION_LABEL_WIDTH, block_height), fill(bars, room, block_height))
+        lines += place_side_by_side(
+            fill_block(labels, REGION_LABEL_WIDTH, block_height), fill_block(bars, room, block_height)
+        )
     return lines
 
 
@@ -392,14 +394,17 @@ def _build_row(scene: Scene, node: Node, *, names_region: bool) -> Row:
         return render_plain(text, style if is_current else "quiet")
 
     def render_count(name: str, style: str = "") -> Text:
-        return render_figure(format_number(load[name]), style if load[name] else "") if name in load else Text()
+        if name not in load:
+            return Text()
+        return render_figure(format_number(load[name]), style if load[name] else "")
 
     def render_size(name: str, style: str = "") -> Text:
         return render_figure(format_size(load[name]), style) if name in load else Text()
 
     def draw_cpu(width: int) -> Text:
         share = render_figure(f"{load['cpu']:4.0%}", "warn" if load["cpu"] >= members.HIGH_CPU_SHARE else "")
-        bar = render_bar(load["cpu"], width - 5, str(colour) if is_current else "idle") if width >= 9 else ""
+        fill = str(colour) if is_current else "idle"
+        bar = render_bar(load["cpu"], width - 5, fill) if width >= 9 else ""
         return join_texts([bar, share])
 
     return Row(

@@ -10,11 +10,11 @@ from tui.draw import mesh
 from tui.draw.attention import draw_events, draw_problems, draw_worst_problem
 from tui.draw.details import draw_page_table
 from tui.draw.graphs import draw_row_graph, draw_task_graph
-from tui.draw.layout import Area, Lines, divide_evenly, place_side_by_side, render_title
 from tui.draw.scene import Scene
 from tui.draw.work import NO_TASKS, draw_work
-from tui.tables import build_conflict_table, build_limit_table
-from tui.work import list_work
+from tui.model.tables import build_conflict_table, build_limit_table
+from tui.model.work import list_work
+from tui.widgets.layout import Area, Lines, divide_evenly, place_side_by_side, render_title
 
 MIN_HEIGHT_FOR_GRAPHS = 24
 """The lines of the terminal. Below that, the header shows the rates."""
@@ -70,7 +70,9 @@ def _draw_bottom(scene: Scene, area: Area) -> Lines:
         age = scene.describe_age("overview")
     else:
         title = render_title("Limits", "fullest first")
-        content = build_limit_table(scene.snapshot.limits, scene.ui.tenant)
+        # Every worker has a limit for its memory, which matters only when it is near.
+        uses = [use for use in scene.snapshot.limits if use.resource != "memory" or 2 * use.used > use.limit]
+        content = build_limit_table(uses, scene.ui.tenant)
         side = area.resize(width=area.width * 3 // 8)
         age = scene.describe_age("limits")
 

@@ -8,13 +8,13 @@ from rich.text import Text
 
 from collect_node.region_status import list_unreachable_regions
 from collect_node.schema.cluster import MeshOverview
-from tui import members
-from tui.draw.layout import render_plain
-from tui.draw.theme import Terminal
-from tui.formats import format_duration, join_names
-from tui.problems import Problem, list_problems
-from tui.snapshot import FeedName, Snapshot
-from tui.ui import UiState
+from tui.model import members
+from tui.model.formats import format_duration, join_names
+from tui.model.problems import Problem, list_problems
+from tui.model.snapshot import FeedName, Snapshot
+from tui.model.ui import UiState
+from tui.widgets.layout import render_plain
+from tui.widgets.theme import Terminal
 
 _WORD = re.compile(r"[\w-]+(?:\.[\w-]+)*")
 

@@ -7,8 +7,12 @@ from rich.text import Text
 from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TERMINAL, Task
-from tui import members, rows, task_batches
-from tui.draw.layout import (
+from tui.draw.scene import Scene
+from tui.model import members, rows, task_batches
+from tui.model.formats import format_duration, format_number, parse_time
+from tui.model.problems import is_pause_unconfirmed
+from tui.model.work import Work, is_out_of_sight, list_work
+from tui.widgets.layout import (
     Area,
     Lines,
     draw_panel,
@@ -17,14 +21,10 @@ from tui.draw.layout import (
     render_plain,
     render_state,
     render_title,
-    wrap,
+    wrap_text,
 )
-from tui.draw.scene import Scene
-from tui.draw.table import Cell, Column, Row, draw_listing, name_column, number_column, text_column
-from tui.draw.theme import choose_tone
-from tui.formats import format_duration, format_number, parse_time
-from tui.problems import is_pause_unconfirmed
-from tui.work import Work, is_out_of_sight, list_work
+from tui.widgets.table import Cell, Column, Row, draw_listing, name_column, number_column, text_column
+from tui.widgets.theme import choose_tone
 
 MAX_BAR_WIDTH = 24
 MIN_BAR_WIDTH = 5
@@ -37,13 +37,13 @@ NO_TASKS = (
     "  collect submit first.toml",
 )
 _COLUMNS = (
-    name_column("name", 44),
+    Column("name", min_width=18, max_width=44, is_name=True),
     Column("status"),
     Column("what", drop_order=1, min_width=24, max_width=32),
     Column("progress", min_width=24, max_width=44, grows=True),
     number_column("tasks/s", 4),
     number_column("rows/s", 6),
-    Column("on", drop_order=5, min_width=12, max_width=24),
+    Column("on", drop_order=5, min_width=11, max_width=24),
     Column("results", drop_order=2),
     number_column("data as of", 3),
 )
@@ -81,7 +81,7 @@ def draw_work(scene: Scene, area: Area, title: Text | None = None) -> Lines:
     if is_overview and work and cursor is not None:
         panel = panel._replace(footer=_describe_selection(scene, work[min(cursor, len(work) - 1)]))
     if not work:
-        lines = [line for text in _explain_emptiness(scene) for line in wrap(text, area.inner_width)]
+        lines = [line for text in _explain_emptiness(scene) for line in wrap_text(text, area.inner_width)]
         panel = panel._replace(lines=lines)
     return draw_panel(panel, area)
 

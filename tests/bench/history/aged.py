@@ -17,7 +17,7 @@ from tests.bench.history.generator import write_history
 from tests.bench.lists import SCREEN_ROWS
 from tests.bench.small_tasks.lab import Lab, Sink
 from tests.scenarios.mesh import Mesh, Node
-from tui.ui import UiState
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
 
 HISTORY_TASKS = 300_000

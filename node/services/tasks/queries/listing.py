@@ -670,8 +670,6 @@ def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str
     """Apply the filters to the tasks of a submission. Do not change the result."""
     if search.batch and rows.batch != search.batch:
         return BitMap()
-    if search.batched not in (None, bool(rows.batch)):
-        return BitMap()
 
     selected = rows.tasks
     if states and not states.issuperset(rows.states):

@@ -16,9 +16,9 @@ from tests.node.services.alerts.inbox import configure_alerts
 from tests.scenarios.mesh import wait_until
 from tests.support.live_view import list_page_texts
 from tests.support.waiting import HANG_TIMEOUT
-from tui.keys import handle_key
-from tui.rows import describe_task
-from tui.ui import UiState
+from tui.model.keys import handle_key
+from tui.model.rows import describe_task
+from tui.model.ui import UiState
 from tui.watcher import MeshWatcher
 
 __all__ = ["chain", "module_node"]

@@ -15,8 +15,8 @@ from node.services.cluster.verdict import judge_data, merge_scans
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 from tests.support.live_view import render_text
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
 
 
 def make_scan(rule: str, task: str, severity: Severity = "critical") -> TaskScan:

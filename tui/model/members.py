@@ -6,7 +6,7 @@ from typing import NamedTuple
 from collect_node.plurals import format_count
 from collect_node.region_status import choose_node_state
 from collect_node.schema.cluster import NODE_COLOURS, Cluster, Node, NodePlacement, Region
-from tui.snapshot import Snapshot
+from tui.model.snapshot import Snapshot
 
 LOW_DISK_SHARE = 0.1
 HIGH_CPU_SHARE = 0.9

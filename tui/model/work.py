@@ -5,9 +5,9 @@ from typing import Any
 from collect_node.region_status import list_unreachable_regions
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TERMINAL, Task
-from tui.rows import find_error_on_host, name_task
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.rows import find_error_on_host, name_task
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
 
 Work = Task | BatchStatus
 STATE_GROUPS = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
@@ -80,11 +80,11 @@ def _make_sort_key(item: Work, sort: str, snapshot: Snapshot) -> Any:
 
 
 def _rank_urgency(item: Work, snapshot: Snapshot) -> tuple[int, bool]:
-    """Rank tasks in trouble first, and then by `STATE_GROUPS`. In each group, batches come first."""
+    """Rank unfinished batches first, then tasks in trouble, and then all others by `STATE_GROUPS`."""
     if isinstance(item, BatchStatus):
-        finished = "failed" if item.tasks.get("failed") else "succeeded"
-        # A batch keeps its row when it is paused, so that the next key does not act on another one.
-        state = finished if item.state == "finished" else "running"
+        if item.state != "finished":  # there are few, and each may stand for more work than all tasks together
+            return -2, False
+        state = "failed" if item.tasks.get("failed") else "succeeded"
     elif item.status in URGENT_STATUSES or is_out_of_sight(item, snapshot):
         return -1, True
     else:

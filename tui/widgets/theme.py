@@ -107,6 +107,10 @@ class Terminal(NamedTuple):
     background: Background = "unknown"
     encoding: str = "utf-8"
 
+    @property
+    def is_unicode(self) -> bool:
+        return self.encoding.lower().replace("-", "") == "utf8"
+
 
 def choose_tone(state: str) -> str:
     """Return the name of the style for the state of a node, a task, a site or an alert."""
@@ -134,7 +138,9 @@ def build_theme(terminal: Terminal) -> Theme:
     fills = _FILLS if has_many_colours else {tone: _BASIC_TONES.get(tone, "bright_black") for tone in _FILLS}
     fills = fills | {str(number): colour for number, colour in enumerate(nodes)}
     styles |= {f"fill.{name}": colour for name, colour in fills.items()}
-    styles |= {f"name.{number}": colour for number, colour in enumerate(_NODE_NAMES.get(background, nodes))}
+    styles |= {
+        f"name.{number}": f"not dim {colour}" for number, colour in enumerate(_NODE_NAMES.get(background, nodes))
+    }
 
     # A cell of a graph may hold the border between two bands.
     for lower, upper in itertools.permutations(fills, 2):
@@ -144,7 +150,7 @@ def build_theme(terminal: Terminal) -> Theme:
 
 def adapt_characters(line: Text, terminal: Terminal) -> Text:
     """Return a line of the same width that has only characters which the terminal can show."""
-    if terminal.encoding.lower().replace("-", "") == "utf8":
+    if terminal.is_unicode:
         return line
 
     def replace_unknown(character: str) -> str:

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from collect_node.plugin.faults import name_hosts, put_reason_first
+from collect_node.plugin.faults import put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Cluster, Event, NodePlacement
 from collect_node.schema.tasks import Task
-from tui.formats import format_duration, join_names, parse_time
+from tui.model.formats import format_duration, join_names, parse_time
 
 MAX_ENTRIES = 500
 Tone = Literal["good", "quiet", "warn", "bad"]
@@ -77,7 +77,7 @@ class EventLog(NamedTuple):
         if self.since is None or not counts:
             return ""
         bound = "at least " if self.has_gaps else ""
-        return f"In the last {format_duration(now - self.since)}, {bound}{' and '.join(counts)} succeeded."
+        return f"In {format_duration(now - self.since)}, {bound}{' and '.join(counts)} succeeded."
 
 
 def record_event(log: EventLog, event: Event, at: float) -> EventLog:
@@ -133,8 +133,8 @@ _OUTCOMES: Mapping[str, tuple[Tone, str]] = MappingProxyType(
 
 def _describe_outcome(data: Mapping[str, Any], words: str, repeats: int) -> str:
     error = put_reason_first(data.get("error") or "")
+    host = f" on {data['host']}" if data.get("host") else ""
     if name := data.get("name"):
-        host = f" on {data['host']}" if data.get("host") else ""
         sentence = f"{name} {words}{host}" + (f" ({repeats:,} times)" if repeats > 1 else "")
         return f"{sentence}: {error}" if error else f"{sentence}."
 
@@ -144,7 +144,7 @@ def _describe_outcome(data: Mapping[str, Any], words: str, repeats: int) -> str:
         words = "failed and will be repeated"
     if not error:
         return f"{tasks} {words}."
-    return f"{tasks} {words}{'; the last' if repeats > 1 else ''}: {name_hosts(error, [data.get('host', '')])}"
+    return f"{tasks} {words}{'; the last' if repeats > 1 else ''}{host}: {error}"
 
 
 def record_earlier_runs(log: EventLog, tasks: Sequence[Task], cluster: Cluster) -> EventLog:

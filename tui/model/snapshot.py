@@ -11,11 +11,11 @@ from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import MeshOverview, Node, NodePlacement, ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Shard, StreamDetail, Task
-from tui.draw.table import Column
-from tui.events import EventLog
-from tui.formats import parse_time
-from tui.timeline import EMPTY_TIMELINE, Load, Timeline
-from tui.ui import Command, Link, Page, TaskBatchRef
+from tui.model.events import EventLog
+from tui.model.formats import parse_time
+from tui.model.timeline import EMPTY_TIMELINE, Load, Timeline
+from tui.model.ui import Command, Link, Page, TaskBatchRef
+from tui.widgets.table import Column
 
 FeedName = Literal["overview", "history", "placement", "tasks", "batches", "limits", "details"]
 MAX_OVERVIEW_AGE = 4.5

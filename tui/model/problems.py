@@ -10,13 +10,13 @@ from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import CONFLICTS, Concern, MeshOverview, Node, Region
 from collect_node.schema.tasks import Task
-from tui.formats import format_size, join_names, parse_time
-from tui.members import find_heirs, is_disk_low
-from tui.rows import name_task
-from tui.snapshot import Snapshot
-from tui.task_batches import count_failed_tasks
-from tui.ui import Link, Page, TaskBatchRef
-from tui.work import is_out_of_sight
+from tui.model.formats import format_size, join_names, parse_time
+from tui.model.members import find_heirs, is_disk_low
+from tui.model.rows import name_task
+from tui.model.snapshot import Snapshot
+from tui.model.task_batches import count_failed_tasks
+from tui.model.ui import Link, Page, TaskBatchRef
+from tui.model.work import is_out_of_sight
 
 _TONES = ("bad", "warn", "quiet")
 _RULE_WORDS = {
@@ -53,22 +53,22 @@ class Problem(NamedTuple):
 
 def list_problems(snapshot: Snapshot) -> list[Problem]:
     """List the problems of the mesh, and then those of its batches and tasks, but the serious ones of all first."""
-    problems = []
-    if snapshot.trouble:
+    if snapshot.trouble:  # all other problems may have ended since
         detail, remedy = split_remedy(snapshot.trouble, None)
-        problems.append(Problem("bad", "The mesh does not answer", detail, remedy or "check the nodes and the network"))
+        return [Problem("bad", "The mesh does not answer", detail, remedy or "check the nodes and the network")]
 
+    problems: list[Problem] = []
     if (cluster := snapshot.cluster) is not None:
         problems += _list_mesh_problems(snapshot, cluster)
         problems += _list_unconfirmed_pauses(snapshot)
         problems += _list_task_problems(snapshot, cluster)
         for batch in snapshot.batches:
             problems += list_batch_problems(batch)
-        problems += [Problem("quiet", _capitalize(hint.what), remedy=hint.remedy) for hint in cluster.hints]
+        problems += [Problem("quiet", _capitalize_sentence(hint.what), remedy=hint.remedy) for hint in cluster.hints]
     return sorted(problems, key=lambda problem: _TONES.index(problem.tone))
 
 
-def _capitalize(text: str) -> str:
+def _capitalize_sentence(text: str) -> str:
     """Begin a sentence with a capital letter, unless it begins with a name such as `shop.orders` or `n1`."""
     return text[:1].upper() + text[1:] if text.partition(" ")[0].isalpha() else text
 
@@ -110,7 +110,7 @@ def _describe_region(region: Region, concern: Concern | None) -> Problem:
     return Problem(
         "bad",
         f"Region {region.name} is unreachable",
-        _capitalize(f"{cause}; {describe_takeover(region)}."),
+        _capitalize_sentence(f"{cause}; {describe_takeover(region)}."),
         remedy,
         parse_time(region.since) if region.since else None,
         Link("nodes"),
@@ -119,11 +119,12 @@ def _describe_region(region: Region, concern: Concern | None) -> Problem:
 
 def _describe_concern(concern: Concern) -> Problem:
     since = parse_time(concern.since) if concern.since else None
-    problem = Problem("bad" if concern.failing else "warn", "", _capitalize(concern.effect), concern.remedy, since)
+    tone: Literal["bad", "warn"] = "bad" if concern.failing else "warn"
+    problem = Problem(tone, "", _capitalize_sentence(concern.effect), concern.remedy, since)
     if concern.effect or concern.remedy:
-        return problem._replace(title=_capitalize(concern.what))
+        return problem._replace(title=_capitalize_sentence(concern.what))
     what, remedy = split_remedy(concern.what, None)  # the warning of a service is one text
-    return problem._replace(title=_capitalize(what), remedy=remedy)
+    return problem._replace(title=_capitalize_sentence(what), remedy=remedy)
 
 
 def _describe_dead_node(concern: Concern, node: Node, snapshot: Snapshot) -> Problem:
@@ -179,7 +180,9 @@ def _list_task_problems(snapshot: Snapshot, cluster: MeshOverview) -> Iterator[P
 def _describe_group(group: AlertGroup) -> Problem:
     first = group.examples[0]
     singular, plural = _RULE_WORDS.get(group.rule, ("needs attention", "need attention"))
-    noun = "task" if first.task and not first.site else "site" if first.site else "node"
+    noun = "task" if first.task else "node"
+    if first.site:
+        noun = "site"
     if group.count > 1:
         title = f"{format_count(group.count, noun)} {plural}"
     else:
@@ -196,7 +199,7 @@ def _describe_group(group: AlertGroup) -> Problem:
     if group.count > 1 and first.name != first.task:
         detail = f"{first.name}: {detail}"
     if not remedy and group.rule == "failed":
-        remedy = "remove the cause, then select it and retry with r"
+        remedy = "remove the cause, then retry with r"
     return Problem("bad" if group.severity == "critical" else "warn", title, detail, remedy, link=link)
 
 
@@ -215,7 +218,7 @@ def list_batch_problems(batch: BatchStatus, *, lists_failures: bool = True) -> I
             most = batch.failures[0]
             share = f"{most.tasks:,} like this: " if len(batch.failures) > 1 else ""
             detail = share + put_reason_first(most.summary or most.cause)
-        yield Problem("warn", title, detail, "remove the cause, then select the batch and retry with r", link=link)
+        yield Problem("warn", title, detail, "remove the cause, then retry them with r", link=link)
 
     if batch.rejections:
         title = f"{batch.name} has rejected {format_count(sum(each.rows for each in batch.rejections), 'row')}"

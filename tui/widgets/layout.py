@@ -8,7 +8,7 @@ from rich.cells import cell_len, set_cell_size
 from rich.console import Console
 from rich.text import Text
 
-from tui.draw.theme import SYMBOLS, choose_tone
+from tui.widgets.theme import SYMBOLS, choose_tone
 
 Lines = list[Text]
 _WRAPPER = Console()
@@ -33,7 +33,9 @@ def render_bar(share: float, width: int, fill: str = "good", *, failed: float = 
     """Render a bar of `width` cells. `failed` is the part of `share` that is red; any gets at least one cell."""
     full = round(max(0.0, min(1.0, share)) * width)
     red = max(1, round(failed * width)) if failed else 0
-    full = max(full, red)
+    if red and share - failed > failed:  # most have not failed, so the bar must not be all red
+        full = max(full, red + 1)
+    full = min(width, max(full, red))
     return Text.assemble(("━" * (full - red), f"fill.{fill}"), ("━" * red, "fill.bad"), ("─" * (width - full), "line"))
 
 
@@ -43,7 +45,7 @@ def join_texts(parts: Iterable[Text | str], separator: str = " ", style: str = "
     return render_plain(separator, style).join(texts)
 
 
-def shorten(text: Text, width: int) -> Text:
+def shorten_text(text: Text, width: int) -> Text:
     """End a text with an ellipsis if it is wider than `width`. A number is left out rather than cut."""
     if text.cell_len <= width:
         return text
@@ -65,22 +67,22 @@ def shorten_middle(text: Text, width: int) -> Text:
     return Text.assemble(text[: len(head)], ("…", "quiet"), text[len(text) - len(tail) :])
 
 
-def fit(text: Text, width: int, *, is_right_aligned: bool = False) -> Text:
+def fit_text(text: Text, width: int, *, is_right_aligned: bool = False) -> Text:
     """Shorten or pad a text to exactly `width` cells."""
-    text = shorten(text, width)
+    text = shorten_text(text, width)
     padding = " " * (width - text.cell_len)
     return Text.assemble(padding, text) if is_right_aligned else Text.assemble(text, padding)
 
 
-def centre(text: Text, width: int) -> Text:
-    return fit(Text.assemble(" " * ((width - text.cell_len) // 2), text), width)
+def centre_text(text: Text, width: int) -> Text:
+    return fit_text(Text.assemble(" " * ((width - text.cell_len) // 2), text), width)
 
 
-def spread(left: Text, right: Text, width: int) -> Text:
+def spread_texts(left: Text, right: Text, width: int) -> Text:
     """Put two texts at the ends of a line. The left one is shortened if both do not fit."""
     if not right:
-        return fit(left, width)
-    return Text.assemble(fit(left, width - right.cell_len - 2), "  ", right)
+        return fit_text(left, width)
+    return Text.assemble(fit_text(left, width - right.cell_len - 2), "  ", right)
 
 
 def choose_fitting(texts: Iterable[Text], width: int) -> Text:
@@ -88,7 +90,7 @@ def choose_fitting(texts: Iterable[Text], width: int) -> Text:
     return next((text for text in texts if text.cell_len <= width), Text())
 
 
-def wrap(text: Text, width: int, height: int = 10**6, *, indent: str = "") -> Lines:
+def wrap_text(text: Text, width: int, height: int = 10**6, *, indent: str = "") -> Lines:
     """Wrap a text into at most `height` lines. `indent` begins each line but the first."""
     if not text or height <= 0:
         return []
@@ -99,14 +101,14 @@ def wrap(text: Text, width: int, height: int = 10**6, *, indent: str = "") -> Li
     for line in lines:
         line.rstrip()
     if len(lines) > height:
-        lines[height - 1 :] = [shorten(Text(" ").join(lines[height - 1 : height + 1]), width - len(indent))]
+        lines[height - 1 :] = [shorten_text(Text(" ").join(lines[height - 1 : height + 1]), width - len(indent))]
     return [lines[0], *(Text.assemble(indent, line) for line in lines[1:])]
 
 
-def fill(lines: Sequence[Text], width: int, height: int) -> Lines:
+def fill_block(lines: Sequence[Text], width: int, height: int) -> Lines:
     """Cut or pad lines to exactly this size."""
     padding = [Text(" " * width)] * (height - len(lines))
-    return [*(fit(line, width) for line in lines[: max(0, height)]), *padding]
+    return [*(fit_text(line, width) for line in lines[: max(0, height)]), *padding]
 
 
 def place_side_by_side(*blocks: Lines) -> Lines:
@@ -114,7 +116,7 @@ def place_side_by_side(*blocks: Lines) -> Lines:
     return [Text.assemble(*parts) for parts in zip(*blocks, strict=True)]
 
 
-def fade(text: Text) -> Text:
+def fade_text(text: Text) -> Text:
     """Return a text in grey, because it is no longer current."""
     return Text.assemble((text.plain, "quiet"))
 
@@ -179,12 +181,12 @@ def draw_panel(panel: Panel, area: Area) -> Lines:
     if area.height <= 0:
         return []
     if panel.age:
-        faded = list(map(fade, panel.lines))
-        panel = panel._replace(title=fade(panel.title), lines=faded, note=render_plain(panel.age, "warn"))
+        faded = list(map(fade_text, panel.lines))
+        panel = panel._replace(title=fade_text(panel.title), lines=faded, note=render_plain(panel.age, "warn"))
 
     side = ("│", panel.border) if area.is_boxed else ""
     body = []
-    for number, line in enumerate(fill(panel.lines, area.inner_width, area.inner_height)):
+    for number, line in enumerate(fill_block(panel.lines, area.inner_width, area.inner_height)):
         is_selected = number in panel.selected
         padded = Text.assemble(("▌", "accent") if is_selected else " ", line, " ")
         if is_selected:
@@ -205,6 +207,6 @@ def _draw_border(corners: str, left: Text, right: Text, width: int, style: str) 
     if right:
         right = Text.assemble(" ", right, " ")
     if left:
-        left = Text.assemble(" ", shorten(left, room - right.cell_len - 3), " ")
+        left = Text.assemble(" ", shorten_text(left, room - right.cell_len - 3), " ")
     rule = "─" * (room - left.cell_len - right.cell_len)
     return Text.assemble((corners[0] + "─", style), left, (rule, style), right, ("─" + corners[1], style))

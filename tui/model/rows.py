@@ -9,9 +9,9 @@ from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import ForecastRange, StreamDetail, Task, TaskEndpoint, describe_steps
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
-from tui.formats import format_counts, format_duration, format_number, parse_time
-from tui.snapshot import Snapshot
-from tui.ui import UiState
+from tui.model.formats import format_counts, format_duration, format_number, parse_time
+from tui.model.snapshot import Snapshot
+from tui.model.ui import UiState
 
 
 class StreamRow(NamedTuple):

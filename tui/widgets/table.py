@@ -6,7 +6,7 @@ from typing import NamedTuple, TypeVar
 from rich.cells import cell_len
 from rich.text import Text
 
-from tui.draw.layout import Area, Lines, Panel, fit, render_plain, shorten, shorten_middle, wrap
+from tui.widgets.layout import Area, Lines, Panel, fit_text, render_plain, shorten_middle, shorten_text, wrap_text
 
 Item = TypeVar("Item")
 Cell = Text | Callable[[int], Text]
@@ -81,10 +81,10 @@ def _draw_row(columns: Sequence[Column], row: Row, widths: dict[int, int], gap: 
             text = cell if isinstance(cell, Text) else cell(cell_width)
             if columns[index].is_name:
                 text = shorten_middle(text, cell_width)
-            parts.append(fit(text, cell_width, is_right_aligned=columns[index].is_number))
+            parts.append(fit_text(text, cell_width, is_right_aligned=columns[index].is_number))
     if row.rest:
         parts.append(row.rest)
-    return shorten(Text(" " * gap).join(parts), width)
+    return shorten_text(Text(" " * gap).join(parts), width)
 
 
 def _compute_widths(columns: Sequence[Column], rows: Sequence[Row], width: int) -> tuple[dict[int, int], int]:
@@ -170,7 +170,7 @@ def draw_listing(
     detail: Lines = []
     if describe is not None and cursor is not None:
         room = max(min(MAX_DETAIL_LINES, height // 3), height - len(items) - 1)
-        detail = wrap(describe(items[cursor]), area.inner_width, room)
+        detail = wrap_text(describe(items[cursor]), area.inner_width, room)
         height -= len(detail)
 
     visible = find_visible_rows(len(items), cursor or 0, height)

@@ -10,11 +10,11 @@ from collect_node.region_status import format_conflict
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Conflict, ConflictChange, ResourceUse
 from collect_node.schema.tasks import TERMINAL, FailureGroup, Run
-from tui.draw.layout import join_texts, render_bar, render_plain, render_state
-from tui.draw.table import Column, name_column, number_column, text_column
-from tui.formats import format_clock_time, format_duration, format_number, format_size, parse_time
-from tui.snapshot import PageContent, PageRow
-from tui.ui import BulkCommand, Command, ControlCommand, Link, Page, RowCommand
+from tui.model.formats import format_clock_time, format_duration, format_number, format_size, parse_time
+from tui.model.snapshot import PageContent, PageRow
+from tui.model.ui import BulkCommand, Command, ControlCommand, Link, Page, RowCommand
+from tui.widgets.layout import join_texts, render_bar, render_plain, render_state
+from tui.widgets.table import Column, name_column, number_column, text_column
 
 FULL_SHARE = 0.9
 """A limit that is used to this share probably holds the work back."""
@@ -32,7 +32,10 @@ def build_alert_table(alerts: Sequence[AlertStatus], now: float) -> PageContent:
         state: str = "resolving" if alert.resolving else alert.state
         commands: dict[str, Command] = {}
         if alert.state != "resolved":
-            state = "silenced" if alert.silenced else "acknowledged" if alert.acknowledged_by else state
+            if alert.silenced:
+                state = "silenced"
+            elif alert.acknowledged_by:
+                state = "acknowledged"
             commands["a"] = RowCommand("acknowledge", alert.id, f"acknowledge the alert {alert.id}")
             commands["m"] = RowCommand("silence", alert.id, f"mute the alert {alert.id} for {SILENCE}")
 
@@ -124,10 +127,11 @@ def build_limit_table(uses: Iterable[ResourceUse], tenant: str | None = None) ->
         share = measure_share(use)
         waiting = use.backlog or use.waiting
         name = _name_limit(use)
+        fill = "warn" if share >= FULL_SHARE else "idle"
         cells = (
             render_plain(name),
-            render_bar(share, 8, "warn" if share >= FULL_SHARE else "idle") if use.limit else Text(),
-            render_plain(_describe_use(use)),
+            render_bar(share, 8, fill) if use.limit else Text(),
+            render_plain(describe_use(use)),
             render_plain(format_number(waiting), "warn") if waiting else Text(),
         )
         command = RowCommand("limit", use.setting, f"set the limit of {name} to")
@@ -147,7 +151,7 @@ def _name_limit(use: ResourceUse) -> str:
     return f"{use.scope} {use.name}" + (f" on {use.node}" if use.node else "")
 
 
-def _describe_use(use: ResourceUse) -> str:
+def describe_use(use: ResourceUse) -> str:
     if not use.limit:
         return "it has no limit"
     if use.resource == "memory":

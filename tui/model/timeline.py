@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from collect_node.schema.cluster import History, MeshOverview
-from tui.formats import parse_time
+from tui.model.formats import parse_time
 
 STEP = 5
 """Seconds of one sample, and of one column of a graph."""

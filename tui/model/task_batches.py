@@ -5,8 +5,8 @@ from typing import NamedTuple
 from collect_node.plugin.faults import put_reason_first
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from tui.snapshot import Snapshot
-from tui.ui import TaskBatchRef, UiState
+from tui.model.snapshot import Snapshot
+from tui.model.ui import TaskBatchRef, UiState
 
 INCOMPLETE = "counts are incomplete: a node has not answered"
 

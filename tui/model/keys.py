@@ -9,12 +9,22 @@ from rich.text import Text
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import TERMINAL, Task
-from tui import members, rows, task_batches
-from tui.pages import MESH_PAGES, TASK_PAGES
-from tui.problems import list_problems
-from tui.snapshot import PageContent, PageRow, Snapshot
-from tui.ui import SORTS, BulkCommand, Command, ControlCommand, Focus, Link, Page, RowCommand, TaskBatchRef, UiState
-from tui.work import Work, list_work
+from tui.model import members, rows, task_batches
+from tui.model.problems import list_problems
+from tui.model.snapshot import PageContent, PageRow, Snapshot
+from tui.model.ui import (
+    SORTS,
+    BulkCommand,
+    Command,
+    ControlCommand,
+    Focus,
+    Link,
+    Page,
+    RowCommand,
+    TaskBatchRef,
+    UiState,
+)
+from tui.model.work import Work, list_work
 
 Item = TypeVar("Item")
 
@@ -33,7 +43,7 @@ VIEWS = {
     "batches": Link("batches"),
     "events": Link(page=Page("events")),
     "warnings": Link(page=Page("warnings")),
-    **{name: Link(page=Page(name)) for name in MESH_PAGES},
+    **{name: Link(page=Page(name)) for name in ("failures", "rates", "alerts", "conflicts", "tenants", "doctor")},
     "sites": Link("sites"),
     "overview": Link("cluster"),
     "mesh": Link("nodes"),
@@ -106,7 +116,7 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         ref = _get_selected_task(ui, snapshot)
         if ref is None:
             return replace(ui, message="no task selected")
-        is_task_page = ui.page is not None and ui.page.name in TASK_PAGES
+        is_task_page = ui.page is not None and ui.page.name in TASK_PAGE_KEYS.values()
         return _open_link(_go_back(ui) if is_task_page else ui, Link(page=Page(TASK_PAGE_KEYS[key], ref)))
     if key in (" ", "*"):
         return _toggle_marks(ui, key, snapshot)
@@ -141,12 +151,27 @@ def get_page_content(snapshot: Snapshot, page: Page) -> PageContent:
     return snapshot.content
 
 
-def _pick(items: Sequence[Item], cursor: int) -> Item | None:
+def follow_selection(ui: UiState, before: Snapshot, after: Snapshot) -> UiState:
+    """Keep the cursor on its batch, task or node when new data moves that row, so that no key acts on another one."""
+
+    def list_ids(snapshot: Snapshot) -> list[object]:
+        if ui.focus == "members":
+            return [node.id for node in members.list_members(snapshot)]
+        return [item.id if isinstance(item, Task) else (item.tenant, item.name) for item in list_work(snapshot, ui)]
+
+    if ui.page is not None or ui.focus not in ("work", "members"):
+        return ui
+    selected = _get_item_at(list_ids(before), ui.cursor)
+    ids = list_ids(after)
+    return replace(ui, cursor=ids.index(selected)) if selected in ids else ui
+
+
+def _get_item_at(items: Sequence[Item], cursor: int) -> Item | None:
     return items[min(cursor, len(items) - 1)] if items else None
 
 
 def _get_selected_row(ui: UiState, snapshot: Snapshot) -> PageRow | None:
-    return None if ui.page is None else _pick(get_page_content(snapshot, ui.page).rows, ui.cursor)
+    return None if ui.page is None else _get_item_at(get_page_content(snapshot, ui.page).rows, ui.cursor)
 
 
 def _is_on_problems(ui: UiState) -> bool:
@@ -156,23 +181,23 @@ def _is_on_problems(ui: UiState) -> bool:
 def _find_selected_link(ui: UiState, snapshot: Snapshot) -> Link | None:
     """Return the place that the selected row stands for."""
     if _is_on_problems(ui):
-        problem = _pick(list_problems(snapshot), ui.cursor)
+        problem = _get_item_at(list_problems(snapshot), ui.cursor)
         return problem.link if problem else None
     if ui.page == Page("events"):
-        entry = _pick(snapshot.events.entries, ui.cursor)
+        entry = _get_item_at(snapshot.events.entries, ui.cursor)
         return Link("task", entry.task) if entry and entry.task else None
     if ui.page is not None:
         row = _get_selected_row(ui, snapshot)
         return row.link if row else None
 
     if ui.focus == "members":
-        node = _pick(members.list_members(snapshot), ui.cursor)
+        node = _get_item_at(members.list_members(snapshot), ui.cursor)
         return Link("node", node.id) if node else None
     if ui.focus == "sites":
         site = _get_selected_site(ui, snapshot)
         return Link(page=Page("site", site.name)) if site else None
 
-    item: Work | None = _pick(list_work(snapshot, ui), ui.cursor) if ui.focus == "work" else None
+    item: Work | None = _get_item_at(list_work(snapshot, ui), ui.cursor) if ui.focus == "work" else None
     if isinstance(item, BatchStatus):
         return Link("batch", batch=TaskBatchRef(item.tenant, item.name))
     return Link("task", item.id) if item else None
@@ -180,7 +205,7 @@ def _find_selected_link(ui: UiState, snapshot: Snapshot) -> Link | None:
 
 def _get_selected_task(ui: UiState, snapshot: Snapshot) -> str | None:
     """Return the id of the open task, or else of the task under the cursor."""
-    if ui.page is not None and ui.page.name in TASK_PAGES:
+    if ui.page is not None and ui.page.name in TASK_PAGE_KEYS.values():
         return ui.page.ref
     if ui.screen == "task" and ui.page is None:
         return ui.ref
@@ -192,7 +217,7 @@ def _get_selected_site(ui: UiState, snapshot: Snapshot) -> Site | None:
     sites = rows.list_shown_sites(snapshot, ui)
     if ui.page is not None:
         return next((site for site in sites if site.name == ui.page.ref), None)
-    return _pick(sites, ui.cursor)
+    return _get_item_at(sites, ui.cursor)
 
 
 def _get_selected_batch(ui: UiState, snapshot: Snapshot) -> BatchStatus | None:
@@ -210,7 +235,7 @@ def _list_causes(ui: UiState, snapshot: Snapshot) -> list[task_batches.CauseRow]
 def _get_selected_cause(ui: UiState, snapshot: Snapshot) -> task_batches.CauseRow | None:
     """Return None unless the cursor is on one cause of the failures of a batch."""
     is_on_cause = ui.focus == "causes" and ui.page is None and ui.cursor
-    return _pick(_list_causes(ui, snapshot), ui.cursor) if is_on_cause else None
+    return _get_item_at(_list_causes(ui, snapshot), ui.cursor) if is_on_cause else None
 
 
 def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
