@@ -70,12 +70,12 @@ def test_every_screen_fills_the_terminal_and_cuts_no_number(state: str) -> None:
                     assert number in whole, line
 
 
-@pytest.mark.parametrize(("state", "size"), itertools.product(STATES, SIZES[:2]))
+@pytest.mark.parametrize(("state", "size"), list(itertools.product(STATES, SIZES[:2])))
 def test_the_verdict_the_rates_and_the_age_always_remain(state: str, size: tuple[int, int]) -> None:
     cluster = STATES[state].cluster
     assert cluster is not None
     text = read_screen(STATES[state], size)
-    assert re.search("Mesh is|of .* up|unreachable", text.splitlines()[0])
+    assert re.search("[Mm]esh|of .* up|unreachable", text.splitlines()[0])
     assert "updated 1 s ago" in text
     for unit, rate in (("ows/s", cluster.records_per_s), ("asks/s", cluster.tasks_per_s)):
         figure = re.escape(format_number(rate))

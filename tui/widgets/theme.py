@@ -138,9 +138,8 @@ def build_theme(terminal: Terminal) -> Theme:
     fills = _FILLS if has_many_colours else {tone: _BASIC_TONES.get(tone, "bright_black") for tone in _FILLS}
     fills = fills | {str(number): colour for number, colour in enumerate(nodes)}
     styles |= {f"fill.{name}": colour for name, colour in fills.items()}
-    styles |= {
-        f"name.{number}": f"not dim {colour}" for number, colour in enumerate(_NODE_NAMES.get(background, nodes))
-    }
+    names = _NODE_NAMES.get(background, nodes)
+    styles |= {f"name.{number}": f"not dim {colour}" for number, colour in enumerate(names)}
 
     # A cell of a graph may hold the border between two bands.
     for lower, upper in itertools.permutations(fills, 2):
