@@ -37,7 +37,7 @@ def describe_terminal(console: Console) -> Terminal:
     if console.no_color or console.color_system is None:
         colours = 0
 
-    encoding = find_terminal_encoding() if console.is_terminal else console.encoding
+    encoding = find_terminal_encoding(console.encoding) if console.is_terminal else console.encoding
 
     # Some terminals state the numbers of their colours, as in "15;0".
     background: Background = "unknown"

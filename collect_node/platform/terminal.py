@@ -37,14 +37,14 @@ else:
     import tty
 
 
-def find_terminal_encoding() -> str:
-    """Return the encoding that the terminal of standard output understands.
+def find_terminal_encoding(stream_encoding: str) -> str:
+    """Return the encoding that a terminal understands, to which Python writes in `stream_encoding`.
 
     In the locale C, Python writes UTF-8 of its own accord, which such a terminal may not understand.
     """
     if sys.platform != "win32" and sys.flags.utf8_mode and not os.environ.get("PYTHONUTF8"):
         return locale.getencoding()
-    return sys.stdout.encoding
+    return stream_encoding
 
 
 def has_keyboard() -> bool:
