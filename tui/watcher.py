@@ -9,6 +9,7 @@ import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from http import HTTPStatus
 from time import monotonic
 from typing import Any, NamedTuple
 
@@ -124,6 +125,8 @@ class MeshWatcher:
             is_changed: Whether the user has changed the mesh, so that the lists must be fetched at once.
 
         """
+        if ui is not None and self._ui is not None and self._identify_details(ui) != self._identify_details(self._ui):
+            self._drop_details(ui)
         self._ui = ui
         if is_changed:
             for name in ("tasks", "batches", "limits", "details"):
@@ -214,12 +217,12 @@ class MeshWatcher:
         }
 
     async def _fetch_history(self, _: UiState) -> Fields:
-        try:
-            history = await self.client.get_history(by_node=True)
-        except ProblemError:  # the token is that of a tenant, or the node has version 3.4.0
-            assert self.snapshot.cluster is not None
-            return {"timeline": timeline.add_total_rows(self.snapshot.timeline, self.snapshot.cluster)}
-        return {"timeline": timeline.add_history(self.snapshot.timeline, history)}
+        assert self.snapshot.cluster is not None
+        if self.snapshot.cluster.tenant is None:  # a tenant may not read the history of the mesh
+            with suppress(ProblemError):  # a node of version 3.4.0 does not know `by_node`
+                history = await self.client.get_history(by_node=True)
+                return {"timeline": timeline.add_history(self.snapshot.timeline, history)}
+        return {"timeline": timeline.add_total_rows(self.snapshot.timeline, self.snapshot.cluster)}
 
     def _identify_placement(self, ui: UiState) -> Hashable | None:
         """The placement changes only with the members and their slots, and takes the nodes long to work out."""
@@ -330,6 +333,13 @@ class MeshWatcher:
             return ui.page if ui.page.name in PAGES else None
         return (ui.screen, ui.ref, ui.batch) if ui.screen in ("task", "batch", "sites") else None
 
+    def _drop_details(self, ui: UiState) -> None:
+        """Forget the place that the user has left, so that its old data is not taken for current on a return."""
+        snapshot = self.snapshot
+        task = snapshot.task if snapshot.task is not None and snapshot.task.id == ui.ref else None
+        errors = {feed: error for feed, error in snapshot.errors.items() if feed != "details"}
+        self._update(task=task, batch=None, page=None, errors=errors)
+
     async def _fetch_details(self, ui: UiState) -> Fields:
         if ui.page is not None:
             try:
@@ -339,11 +349,17 @@ class MeshWatcher:
             return {"page": ui.page, "content": content}
         if ui.screen == "sites":
             return {"task": None, "sites": tuple(sort_sites(await self.client.list_sites()))}
-        if ui.screen == "task":
-            return await self._fetch_task(await self.client.get_task(ui.ref))
 
-        assert ui.batch is not None
-        return {"batch": await self.client.get_batch(ui.batch.name, tenant=ui.batch.tenant)}
+        try:
+            if ui.screen == "task":
+                return await self._fetch_task(await self.client.get_task(ui.ref))
+            assert ui.batch is not None
+            return {"batch": await self.client.get_batch(ui.batch.name, tenant=ui.batch.tenant)}
+        except ProblemError as error:
+            if error.problem.status == HTTPStatus.NOT_FOUND:  # it was deleted, and the screen then shows the error
+                others = tuple(each for each in self.snapshot.batches if (each.tenant, each.name) != ui.batch)
+                self._update(task=None, batch=None, batches=others)
+            raise
 
     async def _fetch_task(self, task: Task) -> Fields:
         if task.sites is not None:

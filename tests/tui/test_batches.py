@@ -177,3 +177,27 @@ def test_rejected_rows_and_warnings_are_shown_beside_failures() -> None:
         assert "import has 5 warnings\nthe API has more" in text
         assert failure in text
     assert "+2 in :warnings" in render_small(snapshot, UiState())
+
+
+def test_keys_in_the_list_ignore_what_a_batch_was_when_it_was_last_open() -> None:
+    snapshot = make_snapshot(batches=(make_batch(),), batch=make_batch(state="paused", tasks={"paused": 50_000}))
+    assert type_keys(UiState(), "p", state=snapshot).unconfirmed == BulkCommand("pause", IMPORT, 37_500)
+
+
+@pytest.mark.costly
+async def test_an_open_batch_that_is_deleted_is_no_longer_shown(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as shop:
+        watcher = MeshWatcher(shop.client, lambda: 100.0)
+        await watcher.refresh_snapshot(UiState(), rows=24)
+        ui = UiState(screen="batch", batch=TaskBatchRef("sales", "items"), focus="causes")
+        await watcher.refresh_snapshot(ui, rows=24)
+        assert "Failures" in render_small(watcher.snapshot, ui)
+
+        await shop.client.control_tasks("delete", batch="items", yes=True)
+
+        async def is_gone() -> bool:
+            await watcher.refresh_snapshot(ui, rows=24)
+            return "no batch" in render_small(watcher.snapshot, ui)
+
+        await wait_until(is_gone, "the screen says that the batch is gone", within=60)
+        assert type_keys(ui, "r", state=watcher.snapshot).unconfirmed is None

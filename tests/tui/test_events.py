@@ -35,8 +35,8 @@ def test_the_failures_of_a_batch_are_one_entry() -> None:
         {"state": "failed", "batch": "import", "task": "t2", "error": "no route"},
     )
     assert [(entry.at, entry.text) for entry in log.entries] == [
-        (2, "31 tasks of import failed; the last: no route"),
-        (1, "1 task of export failed."),
+        (2, "31 runs in import failed; the last: no route"),
+        (1, "1 run in export failed."),
     ]
 
 

@@ -12,7 +12,6 @@ from tests.node.running import RunningNode, module_node
 from tests.scenarios.mesh import wait_until
 from tests.support.live_batches import open_shop
 from tests.support.live_view import list_page_texts, list_work_names, press_keys, render_small
-from tui.model.keys import READ_ONLY
 from tui.model.ui import Page, UiState
 from tui.watcher import MeshWatcher
 
@@ -41,7 +40,9 @@ async def test_an_alert_is_acknowledged_and_muted(watcher: MeshWatcher) -> None:
 
     await press_keys(watcher, ui, "a", "n")
     assert not any(each.acknowledged_by for each in await client.list_alerts())
-    assert (await press_keys(watcher, UiState(page=ui.page, readonly=True), "a")).message == READ_ONLY
+    assert (
+        await press_keys(watcher, UiState(page=ui.page, readonly=True), "a")
+    ).message == "read only: started with --readonly"
 
     await press_keys(watcher, ui, "a", "y")
     assert [each.id for each in await client.list_alerts() if each.acknowledged_by] == [alert.id]

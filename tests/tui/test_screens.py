@@ -2,6 +2,7 @@
 
 import io
 import itertools
+import random
 import re
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from rich.console import Console
 from tests.tui.recordings import FETCHED_AT, load_recording, multiply_nodes
 from tui.draw.frame import Frame, draw_frame
 from tui.draw.scene import Scene
+from tui.keyboard import KEY_NAMES
 from tui.model.formats import format_number
 from tui.model.keys import handle_key
 from tui.model.snapshot import Snapshot
@@ -97,6 +99,18 @@ def test_a_dead_node_is_shown_with_its_heirs_and_the_remedy(size: tuple[int, int
     assert re.search(r"berlin \+\d+.* lisbon \+\d+", text)
     assert re.search(r"store-prices batch .*running", text)
     assert "/items/" not in text.partition("Work")[2].partition("Events")[0], "a batch is one row"
+
+
+@pytest.mark.parametrize("state", ["empty", "dead-node", "partition", "100 nodes"])
+def test_any_keys_lead_to_a_screen_of_any_size(state: str) -> None:
+    rng = random.Random(state)
+    keys = [*KEY_NAMES.values(), *"wehlyaprxcndbts+-*/:? m"]
+    ui = UiState()
+    for _ in range(300):
+        ui, _ = handle_key(ui, rng.choice(keys), STATES[state])
+        width, height = rng.choice([(rng.randint(1, 70), rng.randint(1, 20)), *SIZES[:5]])
+        frame = draw_frame(Scene(STATES[state], ui, FETCHED_AT + rng.choice([1, 60]), Terminal()), width, height)
+        assert [line.cell_len for line in frame.lines] == [width] * height
 
 
 def test_the_band_of_a_dead_node_ends() -> None:

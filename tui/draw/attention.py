@@ -10,6 +10,7 @@ from tui.model.events import Entry
 from tui.model.formats import format_clock_time
 from tui.model.problems import Problem
 from tui.widgets.layout import (
+    GLUE,
     Area,
     Lines,
     Panel,
@@ -26,8 +27,6 @@ from tui.widgets.table import describe_hidden_rows
 from tui.widgets.theme import SYMBOLS
 
 MAX_REMEDY_LINES = 3
-_GLUE = "\ue000"
-"""Stands for a space at which no line may break. It is a character for private use, so no text has it."""
 _EVENT_SYMBOLS = SYMBOLS | {"good": "✓"}
 
 
@@ -112,18 +111,15 @@ def _draw_remedy(problem: Problem, width: int, height: int) -> Lines:
 
     remedy = render_plain("→ ", "accent")
     for index, part in enumerate(problem.remedy.split("`")):
-        is_command = index % 2 == 1
+        is_quoted = index % 2 == 1
         text = render_plain(part, "accent")
-        if is_command:
+        if is_quoted:
             text.stylize("strong")
             if text.cell_len <= width - 4:
-                text.plain = text.plain.replace(" ", _GLUE)
+                text.plain = text.plain.replace(" ", GLUE)
         remedy.append_text(text)
 
-    lines = wrap_text(remedy, width - 2, height, indent="  ")
-    for line in lines:
-        line.plain = line.plain.replace(_GLUE, " ")
-    return [Text.assemble("  ", line) for line in lines]
+    return [Text.assemble("  ", line) for line in wrap_text(remedy, width - 2, height, indent="  ")]
 
 
 def draw_worst_problem(scene: Scene, width: int) -> Lines:

@@ -50,7 +50,7 @@ _COLUMNS = (
     name_column("node", 28),
     Column("state"),
     Column("region", drop_order=4, min_width=8, max_width=20),
-    Column("cpu", min_width=4, max_width=15),
+    Column("cpu", drop_order=9, min_width=4, max_width=15),
     number_column("memory", 5),
     number_column("disk free", 6),
     number_column("slots", 3),
@@ -133,7 +133,8 @@ def _draw_shared_panel(scene: Scene, area: Area) -> Lines:
 
     # On a small screen, the nodes in trouble are more important than the strips, and those than the healthy nodes.
     unusual = [node for node in nodes if members.choose_state(node, scene.cluster) != "alive"]
-    if area.inner_height < len(head) + 1 + max(1, min(2, len(unusual))):
+    wanted_rows = min(2, len(unusual)) if unusual else min(3, len(nodes))
+    if area.inner_height < len(head) + 1 + wanted_rows:
         head = []
     if area.inner_height < len(head) + 1 + len(nodes) and scene.ui.focus != "members":
         nodes.sort(key=lambda node: members.rank_node(node, scene.cluster))
@@ -430,4 +431,6 @@ def _explain_absence(scene: Scene, node: Node, state: str) -> str:
     since = f"since {format_clock_time(parse_time(node.since), scene.mesh_time)}" if node.since else ""
     heirs = members.find_heirs(scene.snapshot.placements, node.id)
     moved = f"its {format_count(sum(heirs.values()), 'slot')} have moved" if heirs else ""
+    if heirs and not members.is_large_mesh(scene.cluster):
+        moved += " (dashed)"
     return "; ".join(filter(None, (since, moved)))

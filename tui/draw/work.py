@@ -213,7 +213,10 @@ def _render_hosts(scene: Scene, hosts: Sequence[str], *, is_unknown: bool = Fals
         text = join_texts([marks, render_plain(count, "quiet")])
     else:
         text = Text()
-    return render_plain(text.plain, "quiet") if is_unknown else text
+
+    # A task that has not run since its host died still names that host.
+    absent = {node.name for node in scene.cluster.nodes if not members.is_answering(node, scene.cluster)}
+    return render_plain(text.plain, "quiet") if is_unknown or absent.issuperset(hosts) else text
 
 
 def render_recent_runs(task: Task) -> Text:

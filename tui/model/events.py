@@ -138,13 +138,14 @@ def _describe_outcome(data: Mapping[str, Any], words: str, repeats: int) -> str:
         sentence = f"{name} {words}{host}" + (f" ({repeats:,} times)" if repeats > 1 else "")
         return f"{sentence}: {error}" if error else f"{sentence}."
 
-    tasks = format_count(repeats, "task") + (f" of {data['batch']}" if data.get("batch") else "")
-    if data["state"] == "retrying":  # one task may have failed several times
-        tasks = format_count(repeats, "attempt") + (f" in {data['batch']}" if data.get("batch") else " of tasks")
-        words = "failed and will be repeated"
+    # A task that is retried may end several times, so the events are counted, not the tasks.
+    noun = "run"
+    if data.get("state") == "retrying":
+        noun, words = "attempt", "failed, to be repeated"
+    subject = format_count(repeats, noun) + (f" in {data['batch']}" if data.get("batch") else " of unnamed tasks")
     if not error:
-        return f"{tasks} {words}."
-    return f"{tasks} {words}{'; the last' if repeats > 1 else ''}{host}: {error}"
+        return f"{subject} {words}."
+    return f"{subject} {words}{'; the last' if repeats > 1 else ''}{host}: {error}"
 
 
 def record_earlier_runs(log: EventLog, tasks: Sequence[Task], cluster: Cluster) -> EventLog:

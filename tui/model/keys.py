@@ -75,7 +75,6 @@ ACTION_KEYS = (*ACTIONS, "r", "+", "-", "t")
 STEPS = {"up": -1, "down": 1, "pageup": -10, "pagedown": 10, "home": -(10**9), "end": 10**9}
 """Rows by which a key moves the cursor, which stays within the list."""
 RETRYABLE_STATES = frozenset({"failed", "partial", "cancelled"})
-READ_ONLY = "read only: started with --readonly"
 _FIRST_FOCUS: dict[str, Focus] = {"nodes": "members", "task": "shards", "batch": "causes", "sites": "sites"}
 _ROW_HINTS = {"a": "acknowledge", "m": "mute", "r": "retry", "x": "cancel run", "d": "dismiss", "t": "change limit"}
 
@@ -109,9 +108,9 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     """Handle a key while no question, text input or help is open."""
     row = _get_selected_row(ui, snapshot)
     if row is not None and key in row.commands:
-        return _request_row_action(ui, row.commands[key])
+        return _refuse_change(ui, snapshot) or _request_row_action(ui, row.commands[key])
     if key in ACTION_KEYS:
-        return replace(ui, message=READ_ONLY) if ui.readonly else _request_action(ui, key, snapshot)
+        return _refuse_change(ui, snapshot) or _request_action(ui, key, snapshot)
     if key in TASK_PAGE_KEYS:
         ref = _get_selected_task(ui, snapshot)
         if ref is None:
@@ -224,7 +223,7 @@ def _get_selected_batch(ui: UiState, snapshot: Snapshot) -> BatchStatus | None:
     if ui.focus == "causes" and ui.page is None:
         return task_batches.get_open_batch(snapshot, ui)
     link = _find_selected_link(ui, snapshot)
-    return task_batches.get_open_batch(snapshot, UiState(batch=link.batch)) if link and link.batch else None
+    return next((each for each in snapshot.batches if link and link.batch == (each.tenant, each.name)), None)
 
 
 def _list_causes(ui: UiState, snapshot: Snapshot) -> list[task_batches.CauseRow]:
@@ -277,7 +276,7 @@ def list_hints(ui: UiState, snapshot: Snapshot) -> list[tuple[str, str]]:
             hints += [("h", "runs"), ("y", "definition")]
         actions = [("p", "pause"), ("r", "resume or retry")]
 
-    if not ui.readonly:
+    if _refuse_change(ui, snapshot) is None:
         hints += actions
     if ui.page is None and ui.screen in ("cluster", "batch", "task"):
         hints.append(("Tab", "next panel"))
@@ -289,9 +288,16 @@ def list_hints(ui: UiState, snapshot: Snapshot) -> list[tuple[str, str]]:
 # ---- actions
 
 
-def _request_row_action(ui: UiState, command: Command) -> UiState:
+def _refuse_change(ui: UiState, snapshot: Snapshot) -> UiState | None:
+    """Return the state that says why the user may change nothing, or None if they may."""
     if ui.readonly:
-        return replace(ui, message=READ_ONLY)
+        return replace(ui, message="read only: started with --readonly")
+    if snapshot.cluster is not None and snapshot.cluster.role == "viewer":
+        return replace(ui, message="read only: your token has the role viewer")
+    return None
+
+
+def _request_row_action(ui: UiState, command: Command) -> UiState:
     if isinstance(command, RowCommand) and command.action == "limit":  # the user types the value first
         return replace(ui, command="limit ")
     return replace(ui, unconfirmed=command)
@@ -421,7 +427,7 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
     ui = replace(ui, command=None)
     word, _, value = (part.strip() for part in typed.strip().partition(" "))
     if word in ("priority", "rate", "limit") and value:
-        return replace(ui, message=READ_ONLY) if ui.readonly else _request_value(ui, word, value, snapshot)
+        return _refuse_change(ui, snapshot) or _request_value(ui, word, value, snapshot)
     if word == "tenant":
         return replace(_switch_to(ui, Link()), tenant=value or None)
 

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
+from msgspec.structs import replace
+
 from collect_node.plugin.faults import name_host, put_reason_first, split_remedy
 from collect_node.plurals import format_count
 from collect_node.region_status import describe_takeover, list_unreachable_regions
@@ -156,7 +158,7 @@ def _list_unconfirmed_pauses(snapshot: Snapshot) -> Iterator[Problem]:
                 "warn",
                 f"The pause of {name_task(task)} is not confirmed",
                 f"It may still run in {task.region} until the link returns.",
-                "if it must stop now, pause it on a node there",
+                f"to stop it now, run `collect task pause {task.name or task.id}` on a node there",
                 parse_time(task.updated_at),
                 Link("task", task.id),
             )
@@ -171,10 +173,13 @@ def _list_task_problems(snapshot: Snapshot, cluster: MeshOverview) -> Iterator[P
             batch_causes.update(finding.cause for finding in findings)
 
     for group in cluster.problems:
-        is_unnamed = all(example.name == example.task for example in group.examples)
-        if group.examples and not (group.cause in batch_causes and is_unnamed):
+        shown = group
+        if group.cause in batch_causes:  # what remains of it are the tasks with names
+            named = [example for example in group.examples if example.name != example.task]
+            shown = replace(group, examples=named, count=len(named))
+        if shown.examples:
             began = since.get(f"alert {group.id}")
-            yield _describe_group(group)._replace(since=parse_time(began) if began else None)
+            yield _describe_group(shown)._replace(since=parse_time(began) if began else None)
 
 
 def _describe_group(group: AlertGroup) -> Problem:

@@ -11,6 +11,9 @@ from rich.text import Text
 from tui.widgets.theme import SYMBOLS, choose_tone
 
 Lines = list[Text]
+GLUE = "\ue000"
+"""Stands for a space at which `wrap_text` breaks no line. It is for private use, so `render_plain` lets none pass."""
+_SPACE_BEFORE_UNIT = re.compile(r"(?<=\d) (?=(?:s|min|h|d|MB|GB)\b)")
 _WRAPPER = Console()
 """`Text.wrap` needs a console, but only to justify text."""
 _LAST_NUMBER = re.compile(r"[\d,.:/]*\d[\d,.:/]*$")
@@ -94,12 +97,15 @@ def wrap_text(text: Text, width: int, height: int = 10**6, *, indent: str = "") 
     """Wrap a text into at most `height` lines. `indent` begins each line but the first."""
     if not text or height <= 0:
         return []
-    if text.cell_len <= width:
-        return [text]
 
-    lines = list(text.wrap(_WRAPPER, max(1, width - len(indent)), overflow="fold"))
+    glued = text.copy()
+    glued.plain = _SPACE_BEFORE_UNIT.sub(GLUE, text.plain)
+    lines = [glued]
+    if text.cell_len > width:
+        lines = list(glued.wrap(_WRAPPER, max(1, width - len(indent)), overflow="fold"))
     for line in lines:
-        line.rstrip()
+        line.plain = line.plain.replace(GLUE, " ").rstrip()
+
     if len(lines) > height:
         lines[height - 1 :] = [shorten_text(Text(" ").join(lines[height - 1 : height + 1]), width - len(indent))]
     return [lines[0], *(Text.assemble(indent, line) for line in lines[1:])]
