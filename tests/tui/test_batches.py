@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatus, BatchWarning
-from collect_node.schema.cluster import ResourceUse
+from collect_node.schema.cluster import Event, ResourceUse
 from tests.scenarios.mesh import wait_until
 from tests.support.live_batches import open_shop
 from tests.support.live_view import list_work_names, press_keys, render_lines, render_small, render_text, type_keys
 from tests.tui.shapes import make_cluster, make_health, make_node, make_snapshot, make_task
+from tui.model.events import record_event
 from tui.model.keys import handle_key
 from tui.model.ui import BulkCommand, TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
@@ -201,3 +202,24 @@ async def test_an_open_batch_that_is_deleted_is_no_longer_shown(tmp_path: Path) 
 
         await wait_until(is_gone, "the screen says that the batch is gone", within=60)
         assert type_keys(ui, "r", state=watcher.snapshot).unconfirmed is None
+
+
+@pytest.mark.parametrize(("succeeded", "is_reported"), [(0, True), (5000, False)])
+def test_a_batch_is_reported_if_most_of_its_attempts_fail(succeeded: int, *, is_reported: bool) -> None:
+    batch = make_batch(tasks={"pending": 900, "succeeded": succeeded}, failures=[])
+    snapshot = make_snapshot(batches=(batch,))
+    data = {"task": "t", "batch": "import", "state": "retrying", "error": "it is loopback; allow it"}
+    for _ in range(30):
+        log = record_event(snapshot.events, Event(id="1", kind="task", data=data), snapshot.estimate_mesh_time(100))
+        snapshot = replace(snapshot, events=log)
+
+    text = render_small(snapshot, UiState())
+    assert ("Most attempts in import fail it is loopback\n→ allow it" in text) == is_reported
+
+
+def test_a_batch_shows_only_its_own_rate_key() -> None:
+    task = make_task("a", "pending", batch="import", spec={"limits": {"rate_key": "shop"}})
+    limits = (make_rate_key("shop"), make_rate_key("other"))
+    snapshot = make_snapshot(batches=(make_batch(),), tasks=(task,), limits=limits)
+    text = render_small(snapshot, UiState(screen="batch", batch=IMPORT))
+    assert "limits shop: 37,460 tasks waiting, 49 of 50 requests/s\n" in text

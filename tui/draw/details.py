@@ -6,9 +6,10 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from collect_node.plurals import format_count
+from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Node
 from collect_node.schema.sites import Site
-from collect_node.schema.tasks import Task
+from collect_node.schema.tasks import TERMINAL, Task
 from collect_node.site_status import format_summary, summarize_sites
 from tui.draw.attention import draw_events, draw_problem, draw_problems
 from tui.draw.scene import Scene
@@ -171,11 +172,7 @@ def draw_batch(scene: Scene, area: Area) -> Lines:
         "status": join_texts([render_state(batch.state), ended, rate, format_count(batch.records, "row")], "   "),
         "progress": "" if isinstance(progress, Text) else progress(PROGRESS_WIDTH),
         "tasks": task_batches.format_batch_states(batch),
-        "limits": "; ".join(
-            f"{use.name}: {format_count(use.backlog, 'task')} waiting, {describe_use(use)}"
-            for use in scene.snapshot.limits
-            if use.backlog and use.tenant == batch.tenant and batch.tasks.get("pending")
-        ),
+        "limits": _describe_batch_limits(scene, batch),
     }
     incomplete = render_plain("" if batch.complete else task_batches.INCOMPLETE, "warn")
     title = render_title(f"Batch {task_batches.name_batch(batch, scene.snapshot)}", incomplete)
@@ -206,6 +203,17 @@ def draw_batch(scene: Scene, area: Area) -> Lines:
 
     like = next((f"like: {each.text}" for each in causes if ui.cause and each.cause == ui.cause), "")
     return [*lines, *draw_work(scene, area.resize(height=area.height - len(lines)), render_title("Tasks", like))]
+
+
+def _describe_batch_limits(scene: Scene, batch: BatchStatus) -> str:
+    """Describe the rate keys of the listed tasks of a batch, if tasks wait for them."""
+    tasks = (task for task in scene.snapshot.tasks if task.batch == batch.name and task.state not in TERMINAL)
+    keys = {task.spec.get("limits", {}).get("rate_key") for task in tasks}
+    return "; ".join(
+        f"{use.name}: {format_count(use.backlog, 'task')} waiting, {describe_use(use)}"
+        for use in scene.snapshot.limits
+        if use.backlog and use.tenant == batch.tenant and use.name.rpartition(":")[2] in keys
+    )
 
 
 # ---- a task

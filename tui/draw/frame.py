@@ -119,7 +119,7 @@ def _draw_bottom(scene: Scene, width: int) -> Lines:
     def render_keys(hints: Sequence[tuple[str, str]]) -> Text:
         return join_texts([Text.assemble((key, "accent"), (f" {words}", "quiet")) for key, words in hints], "   ")
 
-    chosen = {"filter": ui.filter, "tenant": ui.tenant, "marked": len(ui.marks)}
+    chosen = {"filter": "" if ui.page else ui.filter, "tenant": ui.tenant, "marked": len(ui.marks)}
     choices = render_plain("   ".join(f"{name}: {value}" for name, value in chosen.items() if value), "warn")
     right = render_keys([(":", "views"), ("?", "help"), ("q", "quit")][0 if width >= MIN_BOXED_WIDTH else 1 :])
     hints = keys.list_hints(ui, scene.snapshot)

@@ -177,6 +177,11 @@ def _render_verdicts(scene: Scene, width: int, brand: Text | None = None) -> Tex
     if snapshot.cluster is not None and not snapshot.is_stale("overview", scene.now):
         badges += judge_data(snapshot.cluster)
 
+    # The verdict of the mesh overlooks what only batches and events tell, such as attempts that keep failing.
+    has_batch_problem = any(problem.link and problem.link.batch for problem in scene.problems)
+    if has_batch_problem:
+        badges[1:] = [Badge("warn", "Check a batch") if badge.tone == "good" else badge for badge in badges[1:]]
+
     long = [badge.render() for badge in badges]
     short = [badge.render(is_short=True) for badge in badges]
     forms = [

@@ -10,7 +10,7 @@ from collect_node.schema.tasks import TERMINAL, Task
 from tui.draw.scene import Scene
 from tui.model import members, rows, task_batches
 from tui.model.formats import format_duration, format_number, parse_time
-from tui.model.problems import is_pause_unconfirmed
+from tui.model.problems import is_pause_unconfirmed, keeps_failing
 from tui.model.work import Work, is_out_of_sight, list_work
 from tui.widgets.layout import (
     Area,
@@ -92,6 +92,8 @@ def _render_title(scene: Scene, work: Sequence[Work]) -> Text:
     counts = [format_count(batches, "batch", "batches")] if batches else []
     if tasks := len(work) - batches:
         counts.append(("" if scene.snapshot.has_all_tasks else "the first ") + format_count(tasks, "task"))
+    if scene.ui.filter:
+        counts.append(f"filtered by {scene.ui.filter!r}")
     name = {"cluster": "Work", "batches": "Batches"}.get(scene.ui.screen, "Tasks")
     return render_title(name, f"that failed like: {scene.ui.cause}" if scene.ui.cause else ", ".join(counts))
 
@@ -101,7 +103,9 @@ def _describe_order(scene: Scene) -> Text:
     shows_batches = scene.ui.screen in ("cluster", "batches") and snapshot.batches
     if not snapshot.are_tasks_complete or (shows_batches and not snapshot.are_batches_complete):
         return render_plain(task_batches.INCOMPLETE, "warn")
-    return render_plain("most urgent first" if scene.ui.sort == "state" else f"by {scene.ui.sort}", "quiet")
+    order = "most urgent first" if scene.ui.sort == "state" else f"by {scene.ui.sort}"
+    has_both = shows_batches and scene.ui.screen == "cluster"
+    return render_plain(f"batches, then {order}" if has_both else order, "quiet")
 
 
 def _explain_emptiness(scene: Scene) -> list[Text]:
@@ -244,7 +248,9 @@ def _build_batch_row(scene: Scene, batch: BatchStatus) -> Row:
     failed = task_batches.count_failed_tasks(batch)
     is_running = batch.state == "running"
     results = render_plain(f"{format_number(failed)} failed", "bad")
-    if not failed:
+    if not failed and keeps_failing(batch, scene.snapshot):
+        results = render_plain("retrying", "warn")
+    elif not failed:
         results = render_plain("none failed" if batch.complete else "", "quiet")
 
     def render_rate(rate: float | None) -> Text:

@@ -28,6 +28,7 @@ class Entry(NamedTuple):
         subject: If set, a later entry with the same subject replaces this one.
         repeats: How many events it stands for.
         task: The id of the task that it is about, if there is one.
+        error: The error of the last of these events, if it has one.
 
     """
 
@@ -37,6 +38,7 @@ class Entry(NamedTuple):
     subject: str = ""
     repeats: int = 1
     task: str = ""
+    error: str = ""
 
 
 class EventLog(NamedTuple):
@@ -68,6 +70,10 @@ class EventLog(NamedTuple):
 
     def count_repeats(self, subject: str) -> int:
         return next((entry.repeats for entry in self.entries if entry.subject == subject), 0)
+
+    def find_failed_attempts(self, batch: str) -> Entry | None:
+        """Return the entry for the attempts in a batch that have failed and will be repeated, if there were any."""
+        return next((entry for entry in self.entries if entry.subject == f"retrying {batch}"), None)
 
     def summarize_successes(self, now: float) -> str:
         """Sum up the routine successes in a sentence, or return "" if there were none."""
@@ -117,7 +123,7 @@ def _record_task_event(log: EventLog, data: Mapping[str, Any], at: float) -> Eve
     text = _describe_outcome(data, words, repeats)
     if name and state in ("failed", "partial"):
         log = log._replace(failing=log.failing | {task})
-    return log.add_entries([Entry(at, tone, text, subject, repeats, task)])
+    return log.add_entries([Entry(at, tone, text, subject, repeats, task, data.get("error") or "")])
 
 
 _OUTCOMES: Mapping[str, tuple[Tone, str]] = MappingProxyType(

@@ -20,6 +20,9 @@ from tui.model.task_batches import count_failed_tasks
 from tui.model.ui import Link, Page, TaskBatchRef
 from tui.model.work import is_out_of_sight
 
+MIN_FAILED_ATTEMPTS = 10
+MAX_ATTEMPT_AGE = 60.0
+"""A batch is reported for failed attempts if it has had so many, and the last within so many seconds."""
 _TONES = ("bad", "warn", "quiet")
 _RULE_WORDS = {
     "failed": ("is failing", "are failing"),
@@ -66,6 +69,7 @@ def list_problems(snapshot: Snapshot) -> list[Problem]:
         problems += _list_task_problems(snapshot, cluster)
         for batch in snapshot.batches:
             problems += list_batch_problems(batch)
+            problems += _list_failing_attempts(batch, snapshot)
         problems += [Problem("quiet", _capitalize_sentence(hint.what), remedy=hint.remedy) for hint in cluster.hints]
     return sorted(problems, key=lambda problem: _TONES.index(problem.tone))
 
@@ -206,6 +210,23 @@ def _describe_group(group: AlertGroup) -> Problem:
     if not remedy and group.rule == "failed":
         remedy = "remove the cause, then retry with r"
     return Problem("bad" if group.severity == "critical" else "warn", title, detail, remedy, link=link)
+
+
+def keeps_failing(batch: BatchStatus, snapshot: Snapshot) -> bool:
+    """Check whether most attempts in a batch fail. No task counts as failed until it has used up its attempts."""
+    attempts = snapshot.events.find_failed_attempts(batch.name)
+    if attempts is None or snapshot.cluster is None or batch.state == "finished":
+        return False
+    is_recent = parse_time(snapshot.cluster.as_of) - attempts.at < MAX_ATTEMPT_AGE
+    return is_recent and attempts.repeats >= max(MIN_FAILED_ATTEMPTS, batch.tasks.get("succeeded", 0))
+
+
+def _list_failing_attempts(batch: BatchStatus, snapshot: Snapshot) -> Iterator[Problem]:
+    attempts = snapshot.events.find_failed_attempts(batch.name)
+    if attempts is not None and keeps_failing(batch, snapshot) and not batch.outages:  # an outage has its own entry
+        what, remedy = split_remedy(attempts.error, None)
+        link = Link("batch", batch=TaskBatchRef(batch.tenant, batch.name))
+        yield Problem("warn", f"Most attempts in {batch.name} fail", put_reason_first(what), remedy, link=link)
 
 
 def list_batch_problems(batch: BatchStatus, *, lists_failures: bool = True) -> Iterator[Problem]:
