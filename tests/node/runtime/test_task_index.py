@@ -149,11 +149,13 @@ async def test_a_repeated_search_reads_only_the_tasks_of_its_answer(
     search = SlotSearch(index)
     slots = list(range(8))
 
-    async def watch() -> None:
+    async def watch() -> int:
+        """Return how many failed tasks the answer has labels for."""
         await TaskCounts(index).read()
         await search.list_by_id(ListTasks(slots=slots, limit=5, tenant="t", state=("partial",)))
         await search.list_sorted(ListSortedTasks(slots=slots, limit=5, tenant="t", sort="next"))
-        await search.summarize_failures(SummarizeFailures(slots=slots, limit=0, state=("failed",), tenant="t"))
+        parts = await search.summarize_failures(SummarizeFailures(slots=slots, limit=0, state=("failed",), tenant="t"))
+        return sum(len(part.labels) for part in parts)
 
     await watch()
     opened = []
@@ -164,8 +166,8 @@ async def test_a_repeated_search_reads_only_the_tasks_of_its_answer(
         init(self, *arguments)
 
     monkeypatch.setattr(TaskReader, "__init__", count_reader)
-    await watch()
-    assert len(opened) == 6
+    labels = await watch()
+    assert (len(opened), labels) == (6 + 1, 1)
 
 
 async def test_a_schedule_that_no_steward_has_adopted_is_not_pending(tmp_path: Path) -> None:
