@@ -317,7 +317,7 @@ class MeshWatcher:
     async def _list_tasks(self, ui: UiState, **query: Any) -> TaskPage:
         """List the tasks of the open batch or cause, or else those that are in no batch."""
         tenant, batch = ui.batch or (ui.tenant, None)
-        if ui.batch is None and ui.cause is None and self._filters_batches:
+        if not ui.lists_batched_tasks and self._filters_batches:
             try:
                 return await self.client.list_tasks(tenant=tenant, batched=False, **query)
             except ProblemError as error:

@@ -116,7 +116,12 @@ def _get_selected_node(scene: Scene) -> Node | None:
 def _count_answering(scene: Scene, nodes: Sequence[Node], total: int, *, is_short: bool = False) -> Text:
     """Say how many nodes answer, in a colour if some do not."""
     answering = sum(members.is_answering(node, scene.cluster) for node in nodes)
-    style = {0: "bad", total: "quiet"}.get(answering, "warn")
+    if answering == total:
+        style = "quiet"
+    elif answering:
+        style = "warn"
+    else:
+        style = "bad"
     return render_plain(f"{answering} of {total if is_short else format_count(total, 'node')} up", style)
 
 

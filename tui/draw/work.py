@@ -57,19 +57,18 @@ def draw_work(scene: Scene, area: Area, title: Text | None = None) -> Lines:
     ui = scene.ui
     work = list_work(scene.snapshot, ui)
     cursor = ui.get_cursor("work")
-    is_batched = ui.batch is not None or ui.cause is not None
 
     def build_row(item: Work) -> Row:
         if isinstance(item, BatchStatus):
             return _build_batch_row(scene, item)
-        if is_batched:
+        if ui.lists_batched_tasks:
             return Row([_render_name(scene, item), _render_status(scene, item), _render_note(scene, item)])
         return _build_task_row(scene, item)
 
     # The first screen describes the selected row in its frame. The others have room for a whole error.
     is_overview = ui.screen == "cluster"
     describe = None if is_overview else lambda item: _describe_selection(scene, item)
-    columns = _BATCHED_COLUMNS if is_batched else _COLUMNS
+    columns = _BATCHED_COLUMNS if ui.lists_batched_tasks else _COLUMNS
     listing = draw_listing(columns, work, build_row, area, cursor=cursor, describe=describe)
 
     feeds = {"cluster": ("tasks", "batches"), "batches": ("batches",)}.get(ui.screen, ("tasks",))
@@ -113,7 +112,8 @@ def _explain_emptiness(scene: Scene) -> list[Text]:
     is_batches = ui.screen == "batches"
     if error := snapshot.errors.get("batches" if is_batches else "tasks"):
         return [render_plain(error, "bad")]
-    if "batches" not in snapshot.fetched if is_batches else snapshot.tasks_of != ui.task_scope:
+    has_answer = "batches" in snapshot.fetched if is_batches else snapshot.tasks_of == ui.task_scope
+    if not has_answer:
         return [render_plain("asking…", "quiet")]
     if ui.filter:
         return [render_plain(f"Nothing matches {ui.filter!r}. Esc removes the filter.", "quiet")]
@@ -178,7 +178,8 @@ def _draw_task_progress(scene: Scene, task: Task) -> Cell:
     if task.state == "running" and is_well and run and run.progress is not None:
         return draw_progress(run.progress, run.eta_s)
     note = _render_note(scene, task)
-    if note and not (is_well and task.state == "scheduled" and task.sites is None and not rows.classify_trouble(task)):
+    awaits_next_run = is_well and task.state == "scheduled" and task.sites is None and not rows.classify_trouble(task)
+    if note and not awaits_next_run:
         return note
 
     if task.lag_records is not None:
@@ -212,7 +213,8 @@ def _render_hosts(scene: Scene, hosts: Sequence[str], *, is_unknown: bool = Fals
         text = join_texts([marks, scene.render_node_name(hosts[0])])
     elif hosts:
         regions = {node.region for node in scene.cluster.nodes if node.name in hosts}
-        is_one_region = members.is_large_mesh(scene.cluster) and len(regions) == 1 < len(scene.cluster.regions)
+        has_several_regions = len(scene.cluster.regions) > 1
+        is_one_region = members.is_large_mesh(scene.cluster) and has_several_regions and len(regions) == 1
         count = f"{len(hosts)} in {min(regions)}" if is_one_region else f"{len(hosts)} nodes"
         text = join_texts([marks, render_plain(count, "quiet")])
     else:

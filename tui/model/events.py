@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 
 from collect_node.plugin.faults import put_reason_first
 from collect_node.plurals import format_count
+from collect_node.region_status import list_unreachable_regions
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Cluster, Event, NodePlacement
 from collect_node.schema.tasks import Task
@@ -184,7 +185,7 @@ def record_earlier_runs(log: EventLog, tasks: Sequence[Task], cluster: Cluster) 
 
 
 def _list_unreachable(cluster: Cluster) -> set[str]:
-    return {region.name for region in cluster.regions if region.state == "unreachable"}
+    return {region.name for region in list_unreachable_regions(cluster)}
 
 
 def compare_clusters(before: Cluster, after: Cluster, at: float) -> list[Entry]:

@@ -1,7 +1,7 @@
 """Handles a key press: decides what to show next, and which action to request. Pure."""
 
 from collections.abc import Callable, Sequence, Sized
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 from rich.text import Text
@@ -469,10 +469,13 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     if key in "123456789"[: ui.meshes] and ui.meshes > 1:  # a digit switches to that mesh
         return replace(_switch_to(ui, Link()), mesh=int(key) - 1, marks=frozenset())
 
-    changes: dict[str, dict[str, Any]] = {":": {"command": ""}}
-    if ui.page is None:
-        changes |= {"/": {"typing": ui.filter}, "s": {"sort": SORTS[(SORTS.index(ui.sort) + 1) % len(SORTS)]}}
-    return replace(ui, **changes.get(key, {}))
+    if key == ":":
+        return replace(ui, command="")
+    if key == "/" and ui.page is None:
+        return replace(ui, typing=ui.filter)
+    if key == "s" and ui.page is None:
+        return replace(ui, sort=SORTS[(SORTS.index(ui.sort) + 1) % len(SORTS)])
+    return ui
 
 
 def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:

@@ -141,6 +141,11 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
         """The batch and the cause whose tasks are listed. With neither, the list has the tasks outside of batches."""
         return self.batch, self.cause
 
+    @property
+    def lists_batched_tasks(self) -> bool:
+        """Whether the tasks of batches get rows of their own, because a batch or a cause of failures is open."""
+        return self.batch is not None or self.cause is not None
+
     def get_cursor(self, focus: Focus) -> int | None:
         """Return the selected row of a list, or None if another list has the focus."""
         return self.cursor if self.focus == focus else None

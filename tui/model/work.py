@@ -21,8 +21,7 @@ def list_work(snapshot: Snapshot, ui: UiState) -> list[Work]:
     if ui.screen in ("cluster", "batches"):
         work += snapshot.batches
     if ui.screen != "batches" and snapshot.tasks_of == ui.task_scope:
-        shows_batched = ui.batch is not None or ui.cause is not None
-        work += [task for task in snapshot.tasks if shows_batched or not task.batch]
+        work += [task for task in snapshot.tasks if ui.lists_batched_tasks or not task.batch]
 
     names = snapshot.node_names
     if ui.screen == "node":

@@ -368,9 +368,11 @@ class Executor:
         if report.fault or stream_plans or self.failing_endpoints:
             self._record_endpoints(lease, report, now)
 
-        # A job commits only every ten seconds. Without the rows that wait for that, its rate would often be zero.
         counts = report.counts
-        written = max(counts.written, counts.read - counts.skipped - counts.dead if report.state == "progress" else 0)
+        written = counts.written
+        if report.state == "progress":
+            # A job commits only every ten seconds. Without the rows that wait for that, its rate would often be zero.
+            written = max(written, counts.read - counts.skipped - counts.dead)
         if written > lease.written:
             self.written += written - lease.written
             lease.written = written
