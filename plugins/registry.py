@@ -26,7 +26,7 @@ from collect_node.schema.spec import NO_SOURCE
 from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
-from plugins.shared.options.decoding import build_schema, find_nearest_name
+from plugins.shared.options.decoding import build_schema, find_nearest_name, list_option_names
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
 """The kinds of plugins, as the API and the wire name them, and their base classes."""
@@ -223,11 +223,20 @@ class Registry:
     def has_loaded_only_own_plugins(self) -> bool:
         """Check whether all plugins that were used so far are part of collect-node."""
         used = (entry for entry in self._entries.values() if entry.loaded or entry.error)
-        return all(entry.loaded and _is_built_in(entry.loaded) for entry in used)
+        return all(entry.loaded and is_built_in(entry.loaded) for entry in used)
 
     def list_versions(self) -> dict[str, str]:
         """Map `kind:name` to the version of every working plugin. A node announces this list."""
         return {":".join(key): self.get_version(*key) for key in sorted(self._entries) if self.find_plugin(*key)}
+
+    def list_outside_options(self) -> dict[str, list[str]]:
+        """Map `kind:name` to the option names of every working outside plugin. A node announces this list."""
+        plugins = {":".join(key): self.find_plugin(*key) for key in sorted(self._entries)}
+        return {
+            key: _list_cached_option_names(plugin.Options)
+            for key, plugin in plugins.items()
+            if plugin is not None and not is_built_in(plugin)
+        }
 
     def describe_all(self) -> list[PluginInfo]:
         """Describe all plugins by kind and name, broken ones with the reason. Imports every plugin."""
@@ -241,7 +250,7 @@ class Registry:
         if plugin is None:
             return PluginInfo(kind=kind, name=name, version=version, error=entry.error)
 
-        mark = maturity.PLUGINS.get(name, maturity.UNTESTED) if _is_built_in(plugin) else maturity.UNTESTED
+        mark = maturity.PLUGINS.get(name, maturity.UNTESTED) if is_built_in(plugin) else maturity.UNTESTED
         summary = (plugin.__doc__ or "").strip().partition("\n")[0]
         return PluginInfo(
             kind=kind,
@@ -258,8 +267,12 @@ class Registry:
         )
 
 
-def _is_built_in(plugin: type[Plugin]) -> bool:
-    return plugin.__module__.startswith("plugins.")
+def is_built_in(plugin: type[Plugin]) -> bool:
+    """Check whether a plugin is part of collect-node. Any other one is called an *outside* plugin."""
+    return plugin.__module__.partition(".")[0] in INTERNAL_PACKAGES
+
+
+_list_cached_option_names = functools.cache(list_option_names)
 
 
 def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:

@@ -381,6 +381,7 @@ class NodeHealth:
             holds=sorted({get_region(slot) for slot, ledger in self._core.replicator.ledgers.items() if ledger.heads}),
             bindings=self._secrets.list_host_bindings(),
             root_errors=self.root_errors,
+            outside_options=self._registry.list_outside_options(),
         )
 
     def find_peer_roots(self) -> dict[str, tuple[bool, str]]:

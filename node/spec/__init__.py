@@ -9,6 +9,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     model        what a check needs to know about the mesh; the base class of request bodies
     rules        rules that involve several fields or the mesh
     plugins      checks plugin names, options, secrets and paths
+    outside_plugins   finds the options of a task that one version of a plugin does not have
     fields       checks that the transforms leave the fields that a sink needs
     placeholders refuses placeholders that nothing fills in
     leftovers    warns of copies and buffers that an edit does not reach

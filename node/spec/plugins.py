@@ -32,6 +32,7 @@ from node.spec.connections import (
 from node.spec.effective import COMPONENTS_SUFFIX, get_program_name
 from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
+from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.placeholders import check_placeholders
 from node.spec.problems import IGNORED_OPTION, MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
 from node.spec.stream_sources import has_endpoints
@@ -63,11 +64,6 @@ MAX_WILDCARD_PARTS = 32
 _SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
 """A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
-RESERVED_KEYS = {
-    "source": CONNECTION_KEYS | {"plugin", "placement"},
-    "transform": frozenset({"plugin"}),
-    "sink": CONNECTION_KEYS | {"plugin", "placement", "key", "mode"},
-}
 _SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite", "duckdb")
 
 FindConnection = Callable[[str], ConnectionInfo | None]

@@ -61,6 +61,8 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
         holds: The regions whose tasks the node stores.
         bindings: Maps a secret to the only hosts to which it may be sent.
         root_errors: Maps a root to the reason why the node cannot use it.
+        outside_options: Maps "kind:name" of each plugin that is not part of collect-node to the names of its options.
+            A node of version 3.4.0 leaves it empty.
 
     """
 
@@ -79,6 +81,7 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     bindings: dict[str, tuple[str, ...]] = {}
     collects: bool = True
     root_errors: dict[str, str] = {}
+    outside_options: dict[str, list[str]] = {}
 
 
 class NodeInfoReceived(ReplicaMessage, frozen=True, array_like=True, tag="FactsReceived"):

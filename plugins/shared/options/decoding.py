@@ -119,6 +119,30 @@ def build_schema(kind: type[msgspec.Struct]) -> dict[str, Any]:
     return whole
 
 
+def list_option_names(kind: type[msgspec.Struct]) -> list[str]:
+    """List the names of the options, sorted. An option in a nested table has a dotted path, such as "tls.verify"."""
+    return sorted(set(_iter_option_names(kind, "", ())))
+
+
+def _iter_option_names(kind: Any, prefix: str, enclosing: tuple[type, ...]) -> Iterator[str]:
+    """Yield the options that a type declares. `enclosing`: the tables around it, which a recursive type repeats."""
+    members = [member for member in _split_union(kind) if member not in enclosing]
+    if any(member in (Any, dict) or get_origin(member) is dict for member in members):
+        return  # the option accepts a table with any keys
+
+    for member in members:
+        if get_origin(member) in (list, tuple):
+            for item in get_args(member):
+                yield from _iter_option_names(item, prefix, enclosing)
+        elif isinstance(member, type) and issubclass(member, msgspec.Struct):
+            if tag_field := member.__struct_config__.tag_field:
+                yield prefix + tag_field
+            for field in msgspec.structs.fields(member):
+                name = prefix + field.encode_name
+                yield name
+                yield from _iter_option_names(field.type, f"{name}.", (*enclosing, member))
+
+
 def _declare_secrets(node: Any) -> Any:
     """Replace the string that msgspec declares for a secret by the object that a task file holds."""
     if isinstance(node, list):

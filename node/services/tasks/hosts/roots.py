@@ -14,7 +14,7 @@ from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.diff_tasks import OPTION, is_diff_task
 from node.spec.effective import list_sources
-from node.spec.plugins import RESERVED_KEYS
+from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import build_sample_source
 from plugins.capabilities import RunsSql

@@ -1,0 +1,79 @@
+"""Compares what a task asks of outside plugins with what a node's versions of them offer.
+
+An *outside plugin* is one that is not part of collect-node. It is upgraded on its own schedule, so the nodes of a mesh
+may have different versions of it. Each node therefore announces the names of its options.
+"""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.connections import CONNECTION_KEYS
+from node.spec.stream_sources import list_stream_options
+from node.spec.streams import list_all_transforms
+
+RESERVED_KEYS = {
+    "source": CONNECTION_KEYS | {"plugin", "placement"},
+    "transform": frozenset({"plugin"}),
+    "sink": CONNECTION_KEYS | {"plugin", "placement", "key", "mode"},
+}
+"""For each kind of plugin, the keys of its table that the node reads itself. They are not options of the plugin."""
+
+
+class PluginReference(NamedTuple):
+    """One place at which a task uses a plugin.
+
+    Attributes:
+        kind: "source", "transform" or "sink".
+        name: The name of the plugin.
+        table: The table of the task that holds its options.
+
+    """
+
+    kind: str
+    name: str
+    table: PluginTable
+
+    @property
+    def key(self) -> str:
+        """The plugin as "kind:name", which is how nodes announce it."""
+        return f"{self.kind}:{self.name}"
+
+
+def list_plugin_references(spec: TaskSpec) -> list[PluginReference]:
+    """List every table of a checked task that holds options of a plugin."""
+    source = spec.source["plugin"]
+    references = [PluginReference("source", source, table) for table in (spec.source, *list_stream_options(spec))]
+    references += [PluginReference("sink", table["plugin"], table) for table in spec.sink]
+    references += [PluginReference("transform", table["plugin"], table) for table in list_all_transforms(spec)]
+    return references
+
+
+def list_unknown_options(reference: PluginReference, known: Collection[str]) -> list[str]:
+    """List the options that a task sets, but that one version of the plugin does not have.
+
+    Args:
+        reference: The plugin and its table. The table need not be valid.
+        known: The options of that version, as `list_option_names` returns them.
+
+    Returns:
+        The names of the options. A nested option has a dotted path, such as "tls.verify".
+
+    """
+    options = {key: value for key, value in reference.table.items() if key not in RESERVED_KEYS[reference.kind]}
+    return sorted(set(_iter_unknown_options(options, "", known)))
+
+
+def _iter_unknown_options(table: Mapping[str, Any], prefix: str, known: Collection[str]) -> Iterator[str]:
+    for key, value in table.items():
+        name = f"{prefix}{key}"
+        if name not in known:
+            yield name
+            continue
+
+        # The keys of a table such as `headers` are the user's data. Only an option with declared keys is searched.
+        has_declared_keys = any(other.startswith(f"{name}.") for other in known)
+        if has_declared_keys:
+            for item in value if isinstance(value, list) else [value]:
+                if isinstance(item, dict):
+                    yield from _iter_unknown_options(item, f"{name}.", known)
