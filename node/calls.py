@@ -109,11 +109,15 @@ def decode_call(call_type: type[C], arguments: dict[str, Any]) -> C:
 
 
 class SubmitTaskFile(Call[list[str]], name="create"):
-    """Any service -> tasks: check and submit a decoded task file. Answer: the ids, when the tasks are durable."""
+    """Any service -> tasks: check and submit a decoded task file. Answer: the ids, when the tasks are durable.
+
+    `is_forwarded`: the call comes from a node that lacks a plugin of the task.
+    """
 
     task: Any
     key: str | None
     message_id: str = ""
+    is_forwarded: bool = False
 
 
 class ListAssignedTasks(Call[list[tuple[Task, ErrorEntry | None]]], name="assigned-list"):

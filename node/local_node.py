@@ -33,6 +33,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
+from node.runtime.mesh_plugins import MeshRegistry
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
@@ -275,10 +276,11 @@ def _build_core(
         return source is None or source.sharded
 
     def find_source(name: str) -> type[Source]:
-        """Return the class of a source. One that this node lacks has the defaults of the base class."""
-        return registry.find_source(name) or Source
+        """Return the class of a source. One that no node has announced has the defaults of the base class."""
+        return mesh_registry.find_source(name) or Source
 
-    return Core(
+    mesh_registry = MeshRegistry(registry, lambda: core.scheduler.node_info)
+    core: Core = Core(
         me,
         boot,
         core_config,
@@ -288,9 +290,10 @@ def _build_core(
         resumes=lambda name: find_source(name).resumes_last_run,
         captures_changes=lambda name: find_source(name).captures_changes,
         reads_offsets=lambda name: issubclass(find_source(name), ReadsOffsets),
-        writes_log=lambda tables: any(sink and sink.is_log for sink in map(registry.find_sink_traits, tables)),
+        writes_log=lambda tables: any(sink and sink.is_log for sink in map(mesh_registry.find_sink_traits, tables)),
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.submissions.take_intact_facts,
         founded=founded,
         list_enrolled=lambda: roster.keys,
     )
+    return core

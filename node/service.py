@@ -34,6 +34,7 @@ from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
+from node.runtime.mesh_plugins import MeshRegistry
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.sharing import run_enrollment
@@ -123,6 +124,11 @@ class ServiceHost:
     hints: list[Concern] = dataclasses.field(default_factory=list)
     """The current `Cluster.hints` of this node."""
     services: "list[Service]" = dataclasses.field(default_factory=list)
+    mesh_registry: Registry = dataclasses.field(init=False)
+    """The plugins of `registry`, and stand-ins for those that only other nodes have."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "mesh_registry", MeshRegistry(self.registry, lambda: self.node_info))
 
     @property
     def rpc(self) -> Rpc:

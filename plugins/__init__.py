@@ -33,6 +33,7 @@ The node finds plugins, and learns what they can do, through these modules:
     entry_points  reads the entry points of the installed packages
     extras        the optional libraries, and which of them are installed
     traits        what the node knows about a built-in plugin without importing it
+    outlines      describes an outside plugin to the nodes that lack it
     maturity      marks each plugin and platform as stable, beta or experimental
     capabilities  the capabilities that only built-in plugins have
 

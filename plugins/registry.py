@@ -26,6 +26,7 @@ from collect_node.schema.spec import NO_SOURCE
 from plugins import maturity
 from plugins.capabilities import BUFFER_SINK, CONVERSION_TRANSFORM
 from plugins.entry_points import rank_entry_point, read_all_entry_points, read_name_and_version
+from plugins.outlines import Outline, outline_plugin
 from plugins.shared.options.decoding import build_schema, find_nearest_name, list_option_names
 
 BASES: dict[str, type[Plugin]] = {"source": Source, "sink": Sink, "transform": Transform}
@@ -62,6 +63,8 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     `maturity`: stable, beta or experimental. `tested`: the reason for that. The kinds `service` and `platform` have
     only these two and a name.
+
+    `nodes`: for a plugin that is not part of collect-node, its version on each live node that has it, by node name.
     """
 
     kind: str
@@ -78,6 +81,7 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     maturity: str | None = None
     tested: str = ""
+    nodes: dict[str, str] = {}
 
 
 class _Registration(msgspec.Struct):
@@ -231,12 +235,16 @@ class Registry:
 
     def list_outside_options(self) -> dict[str, list[str]]:
         """Map `kind:name` to the option names of every working outside plugin. A node announces this list."""
+        return {key: _list_cached_option_names(plugin.Options) for key, plugin in self._map_outside_plugins().items()}
+
+    def outline_outside_plugins(self) -> dict[str, Outline]:
+        """Map `kind:name` to the outline of every working outside plugin. A node announces this list."""
+        plugins = self._map_outside_plugins()
+        return {key: outline_plugin(plugin, BASES[key.partition(":")[0]]) for key, plugin in plugins.items()}
+
+    def _map_outside_plugins(self) -> dict[str, type[Plugin]]:
         plugins = {":".join(key): self.find_plugin(*key) for key in sorted(self._entries)}
-        return {
-            key: _list_cached_option_names(plugin.Options)
-            for key, plugin in plugins.items()
-            if plugin is not None and not is_built_in(plugin)
-        }
+        return {key: plugin for key, plugin in plugins.items() if plugin is not None and not is_built_in(plugin)}
 
     def describe_all(self) -> list[PluginInfo]:
         """Describe all plugins by kind and name, broken ones with the reason. Imports every plugin."""

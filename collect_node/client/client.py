@@ -1060,7 +1060,7 @@ class AsyncClient(Connection):
         return await self._get(list[Revocation], "revocations")
 
     async def list_plugins(self) -> list[dict[str, Any]]:
-        """List the plugins of the node that answers, each with the JSON Schema of its options."""
+        """List the plugins of the mesh, each with the JSON Schema of its options."""
         return await self._get(list[dict[str, Any]], "plugins")
 
     async def get_openapi(self) -> dict[str, Any]:

@@ -7,6 +7,7 @@ auth.py          the API token; refuses requests without a token
 certificate.py   the certificate, read again when it is renewed
 connections.py   limits on client connections and request bodies
 context.py       the sender of a request, and what the server knows about itself
+forwarding.py    lets one node answer a request that another node has received
 metrics.py       counts the answers by route, with their status and latency
 openapi.py       /openapi.json, made from the routes
 request.py       reads and checks bodies; parameters that many routes share

@@ -14,7 +14,7 @@ from collect_node.schema.tasks import Problem
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import CONTEXT, RECEIVED_AT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
-from node.api.response import ENCODER, PROBLEM
+from node.api.response import ENCODER, PROBLEM, EarlyResponse
 from node.api.route import ROUTES, Route
 from node.problems import Refused, build_problem
 
@@ -45,8 +45,8 @@ def build_middleware(
             for guard in guards:
                 await guard(request)
             response = await handler(request)
-        except Exception as error:  # noqa: BLE001 -- `_answer_error` logs what is unexpected
-            response = _answer_error(request, error)
+        except Exception as error:  # noqa: BLE001 -- `build_error_response` logs what is unexpected
+            response = build_error_response(request, error)
         finally:
             limits.busy.discard(connection)
         for hook in response_hooks:
@@ -56,8 +56,11 @@ def build_middleware(
     return handle_request
 
 
-def _answer_error(request: web.Request, error: Exception) -> web.StreamResponse:
+def build_error_response(request: web.Request, error: Exception) -> web.StreamResponse:
+    """Build the response for an exception that a guard or a route has raised. An unexpected one is logged."""
     match error:
+        case EarlyResponse():
+            return error.response
         case Refused():
             return build_problem_response(request, error.problem, retry_after=error.retry_after)
         case web.HTTPException():

@@ -35,6 +35,14 @@ class Reply(NamedTuple, Generic[T]):
     status: int | None = None
 
 
+class EarlyResponse(Exception):
+    """Ends a route with this response, such as the one of a node to which the request was forwarded."""
+
+    def __init__(self, response: web.Response) -> None:
+        super().__init__(response.status)
+        self.response = response
+
+
 def respond_json(value: Any, *, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     return web.Response(body=ENCODER.encode(value), status=status, content_type=JSON, headers=headers)
 

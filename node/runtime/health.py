@@ -382,6 +382,7 @@ class NodeHealth:
             bindings=self._secrets.list_host_bindings(),
             root_errors=self.root_errors,
             outside_options=self._registry.list_outside_options(),
+            outside_outlines=self._registry.outline_outside_plugins(),
         )
 
     def find_peer_roots(self) -> dict[str, tuple[bool, str]]:
@@ -403,7 +404,7 @@ class NodeHealth:
         present = {secret for info in live_info for secret in info.secrets} | self._secrets.list_names()
         secrets = frozenset(name for name in present if "@" not in name)  # the others are connections
         bindings = {binding for info in live_info for binding in info.bindings.items()}
-        programs = _extract_program_names(frozenset().union(*(info.plugins for info in live_info)))
+        offers = frozenset[str]().union(*(info.plugins for info in live_info))
         regions = self._core.ownership.regions.known
         voters_in = self._core.count_voters
 
@@ -414,7 +415,8 @@ class NodeHealth:
             connections=self.list_connections(),
             bindings=sorted(bindings),
             nodes=frozenset([*live, *names]),
-            programs=programs | self.list_programs(),
+            programs=_extract_program_names(offers) | self.list_programs(),
+            plugins=offers,
             regions=regions,
             outdated_nodes=self.outdated_nodes,
             voters=voters_in(self._config.node.region),

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
+from plugins.versions import format_node_versions
 
 from collect_node.platform.processes import read_open_file_limits
 from collect_node.plugin.faults import split_remedy
@@ -25,6 +26,7 @@ from node.clock import read_boottime
 from node.logs import get_logger
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
+from node.runtime.mesh_plugins import map_outside_versions
 from node.security.roster import RosterEntry
 from node.service import Service, ServiceHost
 from node.spec.functions import CODE_OFFER, is_sent_offer
@@ -285,7 +287,21 @@ class DoctorService(Service):
             Diagnosis(check="regions", state="problem", what=f"{concern.what}; {concern.effect}", remedy=concern.remedy)
             for concern in concerns.values()
         ]
-        return [*regions, *unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+        return [*regions, *unexamined, *diagnose_nodes(examined), *self._diagnose_plugins(), *self._diagnose_network()]
+
+    def _diagnose_plugins(self) -> Iterator[Diagnosis]:
+        """Yield the versions of each outside plugin. The check "versions" covers the plugins of collect-node."""
+        for key, on_nodes in map_outside_versions(self.host.core, self.host.registry).items():
+            listed = format_node_versions((self.host.node_info[node].name, on_nodes[node]) for node in on_nodes)
+            if len(set(on_nodes.values())) == 1:
+                yield Diagnosis(check="plugin versions", state="good", what=f"{key} has version {listed}")
+            else:
+                yield Diagnosis(
+                    check="plugin versions",
+                    state="warning",
+                    what=f"{key} has different versions: {listed}",
+                    remedy="install the same version on these nodes, and restart them",
+                )
 
     async def _fetch_region_concerns(self) -> dict[str, Concern]:
         """Return the concern about each unreachable region, by the name of the region."""

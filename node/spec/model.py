@@ -29,6 +29,8 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """Secrets that a live node binds, each with the only hosts that it may go to."""
     programs: frozenset[str] = frozenset()
     """Names of the programs that any live node allows and has."""
+    plugins: frozenset[str] = frozenset()
+    """Has "kind:name" of each plugin that works on a live node."""
     nodes: frozenset[str]
     """Ids and names of the members."""
     regions: frozenset[str] = frozenset()

@@ -49,6 +49,38 @@ def list_plugin_references(spec: TaskSpec) -> list[PluginReference]:
     return references
 
 
+def find_plugin_references(task_file: Any) -> list[PluginReference]:
+    """List the tables of a decoded task file that hold options of a plugin. The file need not be valid."""
+    if not isinstance(task_file, dict):
+        return []
+
+    def get_table(parent: Mapping[str, Any], key: str) -> dict[str, Any]:
+        table = parent.get(key)
+        return table if isinstance(table, dict) else {}
+
+    def list_tables(value: Any) -> list[PluginTable]:
+        return [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, dict)]
+
+    source = get_table(task_file, "source")
+    rules = list_tables(list(get_table(task_file, "streams").values()))
+    stream_sources = [get_table(rule, "source") | {"plugin": source.get("plugin")} for rule in rules]
+    tables = {
+        "source": [source, *stream_sources, get_table(get_table(task_file, "targets"), "source")],
+        "sink": [
+            *list_tables(task_file.get("sink")),
+            *list_tables(list(get_table(task_file, "sinks").values())),
+            *(get_table(step, "database") for step in list_tables(task_file.get("steps"))),
+        ],
+        "transform": [table for owner in (task_file, *rules) for table in list_tables(owner.get("transform"))],
+    }
+    return [
+        PluginReference(kind, table["plugin"], table)
+        for kind in tables
+        for table in tables[kind]
+        if isinstance(table.get("plugin"), str)
+    ]
+
+
 def list_unknown_options(reference: PluginReference, known: Collection[str]) -> list[str]:
     """List the options that a task sets, but that one version of the plugin does not have.
 

@@ -271,13 +271,21 @@ class PluginChecker:
         name = table.get("plugin")
         if not isinstance(name, str):
             problem = "'plugin' is missing" if name is None else f"expected a string, got {describe_type(name)}"
-            problems.add(f"{pointer}/plugin", problem, allowed=self.registry.list_names(role))
+            problems.add(f"{pointer}/plugin", problem, allowed=self._list_plugin_names(role))
             return None
 
         try:
             return self.registry.get(role, name)
         except UnknownPlugin as error:
-            if error.reason is None and name.lower() in _SQL_SYSTEMS and "sql" in error.known:
+            if f"{role}:{name}" in self.context.plugins:  # the request would have been forwarded if that could help
+                problems.add(
+                    f"{pointer}/plugin",
+                    f"only other nodes have the {role} {name!r}, and none of them has all plugins of the request",
+                    value=name,
+                    remedy="install all plugins of a task on one node, and send tasks that need different nodes in "
+                    "separate requests; `collect plugins` shows where each plugin is",
+                )
+            elif error.reason is None and name.lower() in _SQL_SYSTEMS and "sql" in error.known:
                 problems.add(
                     f"{pointer}/plugin",
                     f"unknown {role} {name!r}",
@@ -285,7 +293,7 @@ class PluginChecker:
                     remedy='use plugin = "sql"; its `url` names the database system',
                 )
             elif error.reason is None:
-                problems.add_unknown_word(f"{pointer}/plugin", role, name, error.known)
+                problems.add_unknown_word(f"{pointer}/plugin", role, name, self._list_plugin_names(role))
             else:
                 problems.add(
                     f"{pointer}/plugin",
@@ -294,6 +302,12 @@ class PluginChecker:
                     remedy="correct or reinstall the plugin, then restart the node",
                 )
             return None
+
+    def _list_plugin_names(self, role: str) -> list[str]:
+        """List the plugins of one kind that this node or another live node has."""
+        prefix = f"{role}:"
+        elsewhere = (key.removeprefix(prefix) for key in self.context.plugins if key.startswith(prefix))
+        return sorted({*self.registry.list_names(role), *elsewhere})
 
     def _check_secrets(
         self,

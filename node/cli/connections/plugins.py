@@ -29,7 +29,8 @@ NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """List the sources, sinks, transforms and platforms, each marked as stable, beta or experimental.
 
-    If no node is named and none runs here, it lists those of this installation. For example:
+    A plugin of another package is listed with its version on each node. If no node is named and none runs here, the
+    command lists the plugins of this installation. For example:
 
         collect plugins
     """
@@ -47,6 +48,8 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
 
 def _build_plugin_row(plugin: dict[str, Any], *, is_table: bool) -> dict[str, Any]:
     """Build the row of a plugin. A table has no room for the options."""
+    from plugins.versions import format_node_versions
+
     options = " ".join(sorted((plugin.get("options") or {}).get("properties", {}))) or "-"
     error = f"does not load: {plugin['error']}" if plugin.get("error") else None
     return {
@@ -57,6 +60,7 @@ def _build_plugin_row(plugin: dict[str, Any], *, is_table: bool) -> dict[str, An
         "maturity": plugin.get("maturity"),
         "tested": plugin.get("tested"),
         "error": error,
+        "nodes": format_node_versions(plugin.get("nodes", {}).items()) or None,
     }
 
 
@@ -65,8 +69,9 @@ def show_plugin(
     /,
     *,
     output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> None:
-    """Show what a plugin does, and all its options. It must be installed here; no node is asked.
+    """Show what a plugin does, and all its options. If it is not installed here, the mesh is asked.
 
     For example:
 
@@ -76,9 +81,14 @@ def show_plugin(
 
     registry = Registry.from_entry_points()
     matches = [registry.describe_plugin(kind, name) for kind in KINDS if name in registry.list_names(kind)]
+    known = {name for kind in KINDS for name in registry.list_names(kind)}
+    if all(info.error is not None for info in matches):
+        in_mesh = [info for info in _fetch_mesh_plugins(endpoint) if info.kind in KINDS]
+        known.update(info.name for info in in_mesh)
+        named = [info for info in in_mesh if info.name == name]
+        matches = [info for info in named if info.error is None] or matches or named
     if not matches:
-        known = sorted({name for kind in KINDS for name in registry.list_names(kind)})
-        raise UsageError(f"there is no plugin {name!r} here; there are: {', '.join(known)}")
+        raise UsageError(f"there is no plugin {name!r}; there are: {', '.join(sorted(known))}")
     if broken := next((info for info in matches if info.error is not None), None):
         raise CommandError(f"{broken.kind} {name} does not load: {broken.error}")
 
@@ -88,7 +98,21 @@ def show_plugin(
         print_result(matches, [row for info in matches for row in _build_option_rows(info)], output)
 
 
+def _fetch_mesh_plugins(endpoint: Endpoint) -> list["PluginInfo"]:
+    """Fetch the plugins of the mesh. The list is empty if no node is named and none runs here."""
+    from plugins.registry import PluginInfo
+
+    try:
+        return msgspec.convert(call_mesh(endpoint, AsyncClient.list_plugins), list[PluginInfo])
+    except NoNodeError:
+        if is_mesh_named(endpoint):
+            raise
+        return []
+
+
 def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
+    from plugins.versions import format_node_versions
+
     from plugins.shared.options.reference import describe_tables
 
     role = info.kind
@@ -96,10 +120,15 @@ def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
         "modes": ", ".join(info.modes) or None,
         "stores rows": info.effect,
         "version": info.version,
+        "nodes": format_node_versions(info.nodes.items()) or None,
         "maturity": info.maturity,
         "tested": info.tested or None,
     }
     yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
+    if not info.options:  # its node runs version 3.4.0, or has not answered
+        yield f"Its options are not known here; run `collect plugins show {info.name}` on a host that has it."
+        return
+
     for path, meaning, options in describe_tables(info.options, role):
         if path != role:
             yield f"[{path}]\n{_wrap_text(meaning)}"

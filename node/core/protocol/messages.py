@@ -63,6 +63,7 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
         root_errors: Maps a root to the reason why the node cannot use it.
         outside_options: Maps "kind:name" of each plugin that is not part of collect-node to the names of its options.
             A node of version 3.4.0 leaves it empty.
+        outside_outlines: Maps the same plugins to what their classes declare; see `plugins.outlines`.
 
     """
 
@@ -82,6 +83,7 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     collects: bool = True
     root_errors: dict[str, str] = {}
     outside_options: dict[str, list[str]] = {}
+    outside_outlines: dict[str, dict[str, Any]] = {}
 
 
 class NodeInfoReceived(ReplicaMessage, frozen=True, array_like=True, tag="FactsReceived"):

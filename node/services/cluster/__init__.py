@@ -1,6 +1,7 @@
 """The mesh and its nodes: their status, and their control.
 
-service.py       /v1/cluster, /v1/plugins, /v1/systems and the probes
+service.py       /v1/cluster, /v1/systems and the probes
+plugins.py       /v1/plugins, with the versions of outside plugins on each node
 overview.py      the status of this node and of all together
 tenant_view.py   the same as a tenant sees it
 health.py        one verdict on the mesh, with remedies

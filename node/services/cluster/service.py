@@ -1,4 +1,4 @@
-"""/v1/cluster: the mesh as this node sees it. /v1/plugins: its sources and sinks. /healthz and /readyz: probes."""
+"""/v1/cluster: the mesh as this node sees it. /v1/systems: the servers that it knows. /healthz and /readyz: probes."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ from aiohttp import web
 from collect_node.plugin import System
 from collect_node.schema.cluster import CONFLICTS, MAX_CLUSTER_CONFLICTS, Cluster, Health, MeshHealth, MeshOverview
 from node.api.context import ANONYMOUS, Caller
-from node.api.response import JSON, NDJSON, Reply
+from node.api.response import Reply
 from node.api.route import get
 from node.calls import ListConflicts, ReadTaskScan, TaskScan
 from node.clock import read_boottime
@@ -20,11 +20,11 @@ from node.services.cluster.metrics import collect_node_metrics
 from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
+from node.services.cluster.plugins import PluginLists
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, mention_conflicts, mention_regions, merge_scans
 from node.site_calls import CountSites, ListSiteProblems
-from node.systems import describe_installation, load_systems
-from plugins.registry import PluginInfo
+from node.systems import load_systems
 from state.storage.archive import CorruptData
 
 PROBES = ("/healthz", "/readyz", "/metrics")
@@ -38,7 +38,7 @@ class ClusterService(Service):
         self._nodes = NodeControl(host)
         self._tenants = TenantView(host, self._nodes.overview)
         self._history = HistoryGrowth(host.config.state.retention)
-        self.parts = (self._nodes, self._nodes.overview, self._tenants, PlacementReport(host))
+        self.parts = (self._nodes, self._nodes.overview, self._tenants, PlacementReport(host), PluginLists(host))
         if "api" not in host.config.node.roles:
             self.guards = (self._refuse_all_but_probes,)
 
@@ -130,11 +130,6 @@ class ClusterService(Service):
         health = (await self._fetch_cluster(caller)).health
         assert health is not None
         return Reply(health, status=503 if health.state == "failing" else 200)
-
-    @get("/v1/plugins", role="viewer", scope="shared", answer_media=(JSON, NDJSON))
-    async def list_plugins(self) -> list[PluginInfo]:
-        """List the plugins of this node, the systems that do not load, and the maturity of services and platforms."""
-        return describe_installation(self.host.registry)
 
     @get("/v1/systems", role="viewer", scope="shared")
     async def list_systems(self) -> dict[str, System]:

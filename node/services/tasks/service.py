@@ -34,6 +34,7 @@ from node.services.tasks.hosts.home_node import TaskHomes
 from node.services.tasks.hosts.home_region import HomeRegions, LatencyProbe, NearestRegions
 from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.hosts.path_index import PathIndex
+from node.services.tasks.hosts.plugin_node import PluginNodes
 from node.services.tasks.hosts.roots import TaskRoots
 from node.services.tasks.previews.edits import TaskEdits
 from node.services.tasks.previews.submits import TaskPreviews
@@ -92,14 +93,15 @@ class TaskService(Service):
         homes = TaskHomes(locator, roots, host.rpc, replicas, store)
         self._paths = PathIndex(locator, host.driver.compactor)
         self._nearest = NearestRegions(host.core, host.rpc)
-        self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), homes)
+        plugin_nodes = PluginNodes(host, self.list_routes)
+        self.submits = TaskSubmits(host, replicas, HomeRegions(host.core, replicas, self._nearest), homes, plugin_nodes)
         self.reads = TaskReads(host, replicas, store, homes)
         self.lists = TaskLists(host, replicas)
         releases = SourceReleases(host)
         inspections = CopyInspections(host)
         losses = LossQueries(replicas, inspections)
         search = SlotSearch(host.driver.index)
-        diffs = TaskDiffs(replicas, store, host.registry)
+        diffs = TaskDiffs(replicas, store, host.mesh_registry)
         pauses = TenantPauses(host, releases)
         batches = TaskBatchReads(host)
         self._batch_retention = TaskBatchRetention(host, batches)
@@ -110,6 +112,7 @@ class TaskService(Service):
             self.submits,
             self.submits.upstream,
             self.submits.addresses,
+            plugin_nodes,
             self.reads,
             RunWaits(replicas, store, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),
@@ -129,14 +132,14 @@ class TaskService(Service):
             inspections,
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),
-            TaskEdits(replicas, self.submits, host.registry, losses),
+            TaskEdits(replicas, self.submits, host.mesh_registry, losses),
             TaskStreams(host, replicas, store),
             TaskTargets(host, replicas, store),
             diffs,
-            TaskExports(host.registry, host.rpc, replicas),
+            TaskExports(host.mesh_registry, host.rpc, replicas),
             HistoryTransfer(host, replicas, self.submits),
-            TaskCreator(store, host.registry, host.ring, locator),
-            TaskChanger(store, host.registry, host.health.list_connections, host.ring, locator),
+            TaskCreator(store, host.mesh_registry, host.ring, locator),
+            TaskChanger(store, host.mesh_registry, host.health.list_connections, host.ring, locator),
             search,
             homes,
             self._paths,

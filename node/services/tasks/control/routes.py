@@ -22,9 +22,7 @@ from node.api.request import (
     PriorityBody,
     RetryBody,
     RunBody,
-    decode_task,
     extract_given_fields,
-    read_body,
     read_typed_body,
 )
 from node.api.response import ENCODER, JSON, TOML, Reply
@@ -150,8 +148,7 @@ class TaskControls:
         self, change: Change, caller: Caller, *, reload: Reload = False, confirmed: Confirmed = False
     ) -> Reply[Task]:
         """Replace the task's spec."""
-        task_file = decode_task(change.request, await read_body(change.request))
-        spec = await self._submits.check_replacement(task_file, caller.tenant)
+        spec = await self._submits.read_replacement(change.request, caller.tenant)
         self._submits.require_sent_code([spec])
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             choice = await self._submits.homes.choose_home([spec], reserve=True)

@@ -3,6 +3,9 @@
 Lines are checked while the body is still arriving, and go to the mesh in groups of 500. A group's key is the request's
 key plus the group's number, so resending the same body through any node yields the same tasks.
 
+That also lets this node forward the whole request once it meets a line whose plugin only other nodes have. The other
+node finds the groups that are already stored.
+
 The tasks join the batch that the request states, or one that is named after its key. A stated batch refuses the lines
 that cannot join it. A generated one leaves them out, because their sender has not asked for a batch.
 """
@@ -13,9 +16,9 @@ import functools
 import hashlib
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -35,8 +38,9 @@ from node.services.tasks.create.bulk_sinks import UnsharedCommits
 from node.services.tasks.create.submit import Durability, Force, TaskSubmits, build_deleted_task_error
 from node.services.tasks.hosts.addresses import Destination
 from node.services.tasks.hosts.roots import may_have_paths
-from node.spec.check import CheckedSpec
+from node.spec.check import CheckedSpec, parse_json
 from node.spec.effective import get_placement, may_have_key
+from node.spec.outside_plugins import PluginReference, find_plugin_references
 from node.spec.problems import InvalidSpec
 from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
 from node.spec.shapes import ShapeChecker
@@ -77,6 +81,42 @@ _BULK_ROUTE: dict[str, Any] = {
 }  # fmt: skip
 
 
+class CheckedGroup(NamedTuple):
+    """One group of lines after its check.
+
+    Attributes:
+        number: The position of the group in the request, from 0.
+        valid: The index and the task of each line that has passed.
+        invalid: The lines that have failed.
+
+    """
+
+    number: int
+    valid: list[tuple[int, CheckedSpec]]
+    invalid: list[bytes]
+
+
+class BulkBody:
+    """Hands out the groups of lines of a request, and keeps them in case the request is forwarded."""
+
+    def __init__(self, arriving: AsyncIterator[list[bytes]]) -> None:
+        self._arriving = arriving
+        self._groups: list[list[bytes]] = []
+        self._position = 0
+
+    async def read_group(self) -> list[bytes]:
+        """Return the next group, or an empty list at the end of the body."""
+        if self._position == len(self._groups):
+            self._groups.append(await anext(self._arriving, []))
+        self._position += 1
+        return self._groups[self._position - 1]
+
+    async def read_all_lines(self) -> list[bytes]:
+        """Wait for the end of the body, and return all its lines. `read_group` continues where it was."""
+        self._groups += [group async for group in self._arriving]
+        return [line for group in self._groups for line in group]
+
+
 class BulkSubmit:
     """The lines of one request, and the outcome of each."""
 
@@ -115,11 +155,12 @@ class BulkSubmit:
         self._after_batch: list[tuple[list[tuple[int, CheckedSpec]], str, str]] = []
         """The arguments of `_submit_group` for the lines with `after_batch`."""
 
-    async def add_lines(self, lines: list[bytes]) -> None:
-        """Check one group and hand it over; waits only when too many groups are under way."""
+    async def check_lines(self, lines: list[bytes]) -> CheckedGroup:
+        """Check the lines of the next group."""
         start = len(self._ids)
         self._ids.extend([None] * len(lines))
         checked: list[tuple[int, CheckedSpec]] = []
+        invalid: list[bytes] = []
         yield_at = 0.0
         for index, line in enumerate(lines, start):
             if index % LINES_PER_CLOCK_READ == 0 and time.monotonic() >= yield_at:
@@ -132,16 +173,20 @@ class BulkSubmit:
                     self._warn_of_unshared_rate(spec)  # the other lines of its shape have the same limits
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
+                    invalid.append(line)
                 await asyncio.sleep(0)  # the full check takes as long as many lines of a shape
             if spec is not None:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)
                 self._unshared_commits.add_task(spec.spec)
+        return CheckedGroup(start // GROUP_SIZE, checked, invalid)
 
-        for batch, tasks in self._split_by_batch(checked).items():
+    async def submit_lines(self, group: CheckedGroup) -> None:
+        """Hand the valid lines of a group over to the mesh. It waits only when too many groups are under way."""
+        for batch, tasks in self._split_by_batch(group.valid).items():
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
             for suffix, specs in split_group(tasks):
-                key = f"{self._key}/{start // GROUP_SIZE}{suffix}{batch_suffix}"
+                key = f"{self._key}/{group.number}{suffix}{batch_suffix}"
                 if specs[0][1].spec.after_batch is None:
                     self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))
                 else:
@@ -304,12 +349,40 @@ class BulkSubmits:
         )  # fmt: skip
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
-                async for lines in groups:
-                    self.throttle.charge_tasks(len(lines))
-                    await submit.add_lines(lines)
+                await self._submit_or_forward(request, BulkBody(groups), submit, key)
             return Reply(await submit.collect_results(), {"Idempotency-Key": key})
         finally:
             await submit.finish_pending_submits()
+
+    async def _submit_or_forward(self, request: web.Request, body: BulkBody, submit: BulkSubmit, key: str) -> None:
+        """Submit all lines. Raises EarlyResponse if another node has done that, because this one lacks a plugin."""
+        plugin_nodes = self.submits.plugin_nodes
+        may_forward = True
+        while lines := await body.read_group():
+            self.throttle.charge_tasks(len(lines))
+            group = await submit.check_lines(lines)
+
+            # No line of this group may be stored first: its key would then stand for other tasks on the other node.
+            if may_forward and plugin_nodes.choose_nodes(await _find_line_references(group.invalid)):
+                all_lines = await body.read_all_lines()
+                references = await _find_line_references(all_lines)
+                await submit.finish_pending_submits()
+                await plugin_nodes.forward_request(request, b"\n".join(all_lines) + b"\n", references, key=key)
+                may_forward = False  # no node has the plugins of all lines
+            await submit.submit_lines(group)
+
+
+async def _find_line_references(lines: list[bytes]) -> list[PluginReference]:
+    """List the plugins that these lines name, once for each set of options."""
+    references = {}
+    for index, line in enumerate(lines, 1):
+        with contextlib.suppress(ValueError):
+            for reference in find_plugin_references(parse_json(line)):
+                nested = (tuple(value) for value in reference.table.values() if isinstance(value, dict))
+                references[reference.key, tuple(reference.table), *nested] = reference
+        if index % GROUP_SIZE == 0:
+            await asyncio.sleep(0)
+    return list(references.values())
 
 
 async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:

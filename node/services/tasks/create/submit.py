@@ -1,11 +1,12 @@
 """Creates tasks. `TaskSubmits` checks and places them on any node, and `TaskCreator` writes them on a replica."""
 
 import contextlib
+import copy
 import functools
 import itertools
 import uuid
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -45,6 +46,7 @@ from node.services.tasks.hosts.home_node import HomeChoice, TaskHomes
 from node.services.tasks.hosts.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS
+from node.services.tasks.hosts.plugin_node import PluginNodes
 from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.replicas import ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run, require_disks
@@ -54,6 +56,7 @@ from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
+from node.spec.outside_plugins import find_plugin_references
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from node.spec.shapes import ShapeCache, ShapeChecker, pick_samples
 from plugins.registry import Registry
@@ -145,7 +148,15 @@ def refuse_invalid_spec() -> Iterator[None]:
 class TaskSubmits:
     tag = "tasks"
 
-    def __init__(self, host: ServiceHost, replicas: Replicas, home_regions: HomeRegions, homes: TaskHomes) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        replicas: Replicas,
+        home_regions: HomeRegions,
+        homes: TaskHomes,
+        plugin_nodes: PluginNodes,
+    ) -> None:
+        self.plugin_nodes = plugin_nodes
         self._host = host
         self._replicas = replicas
         self._home_regions = home_regions
@@ -203,7 +214,16 @@ class TaskSubmits:
     @handles
     async def _submit_task_file(self, call: SubmitTaskFile) -> list[str]:
         self._host.health.throttle.admit_submit()
-        specs = await self.check_task_file(call.task)
+        task_file = copy.deepcopy(call.task)  # the check changes it
+        try:
+            specs = await self.build_checker().check_file_async(task_file, self.check_queues[None])
+        except InvalidSpec as error:
+            choice = self.plugin_nodes.choose_nodes(find_plugin_references(call.task))
+            if choice is None:
+                raise build_validation_error(error.items) from None
+            key = call.key or uuid.uuid4().hex
+            forwarded = msgspec.structs.replace(call, key=key, is_forwarded=True)
+            return await self.plugin_nodes.call_first_node(choice, forwarded, key=key, is_forwarded=call.is_forwarded)
         return (await self.submit_tasks(specs, key=call.key, durability=None, message_id=call.message_id)).ids
 
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
@@ -217,16 +237,39 @@ class TaskSubmits:
             own=own_tenant,
         )
 
-    async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
-        """Check a decoded task file, and return its tasks. Raises Refused 422."""
-        with refuse_invalid_spec():
-            return await self.build_checker(own_tenant).check_file_async(task_file, self.check_queues[own_tenant])
+    async def read_task_file(self, request: web.Request, own_tenant: str | None) -> list[CheckedSpec]:
+        """Check the task file in a request, and return its tasks. Raises as `_forward_or_refuse` does."""
+        body = await read_body(request)
+        checker = self.build_checker(own_tenant)
+        async with self._forward_or_refuse(request, body):
+            return await checker.check_file_async(decode_task(request, body), self.check_queues[own_tenant])
+
+    async def read_replacement(self, request: web.Request, own_tenant: str | None) -> CheckedSpec:
+        """Check the new spec of an existing task in a request. Raises as `_forward_or_refuse` does."""
+        body = await read_body(request)
+        async with self._forward_or_refuse(request, body):
+            return await self.check_replacement(decode_task(request, body), own_tenant)
+
+    @contextlib.asynccontextmanager
+    async def _forward_or_refuse(self, request: web.Request, body: bytes) -> AsyncIterator[None]:
+        """Handle an InvalidSpec from the check of a request's task.
+
+        Raises:
+            EarlyResponse: This node lacks a plugin or an option, and another node has answered the request.
+            Refused: The task is invalid (422), or no node with its plugins answers (503).
+
+        """
+        try:
+            yield
+        except InvalidSpec as error:
+            task_file = decode_task(request, body)  # the check has changed its own copy
+            await self.plugin_nodes.forward_request(request, body, find_plugin_references(task_file))
+            raise build_validation_error(error.items) from None
 
     async def check_replacement(self, task_file: Any, own_tenant: str | None) -> CheckedSpec:
-        """Check the spec that is to replace that of an existing task. Raises Refused."""
+        """Check the spec that is to replace that of an existing task. Raises InvalidSpec and Refused."""
         checker = self.build_checker(own_tenant)
-        with refuse_invalid_spec():
-            spec = await self.check_queues[own_tenant].run_check(lambda: checker.check_task_object(task_file))
+        spec = await self.check_queues[own_tenant].run_check(lambda: checker.check_task_object(task_file))
         await self.run_service_checks([spec])
         return spec
 
@@ -241,7 +284,7 @@ class TaskSubmits:
             return [checked], False
 
         task_file = decode_task(request, body)
-        with refuse_invalid_spec():
+        async with self._forward_or_refuse(request, body):
             specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
         has_sinks = "sinks" in task_file
         if is_json and not has_sinks:

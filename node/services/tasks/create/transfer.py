@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import copy
 import itertools
 import uuid
 from typing import Literal
@@ -10,6 +11,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.schema.backup import HISTORY_FORMAT, MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
+from collect_node.schema.tasks import Problem
 from node.api.request import read_typed_body
 from node.api.route import get, post
 from node.calls import Call, handles
@@ -28,6 +30,7 @@ from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, require_disks
 from node.spec.check import CheckedSpec
 from node.spec.connections import has_moved, make_connection_key
+from node.spec.outside_plugins import find_plugin_references
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
@@ -97,34 +100,47 @@ class HistoryTransfer:
     async def import_tasks(self, request: web.Request) -> list[ImportResult]:
         """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
         body, _ = await read_typed_body(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)
-        return await asyncio.gather(*(self._try_import_history(history, body) for history in body.histories))
+        return await asyncio.gather(*(self._try_import_history(request, history, body) for history in body.histories))
 
-    async def _try_import_history(self, given: TaskHistory, request: ImportRequest) -> ImportResult:
+    async def _try_import_history(self, request: web.Request, given: TaskHistory, body: ImportRequest) -> ImportResult:
         try:
-            return ImportResult(given.task, await self._import_history(given, request))
+            return ImportResult(given.task, await self._import_history(given, body))
         except InvalidSpec as error:
-            return ImportResult(given.task, "refused", summarize_problems(error.items, "the task"))
+            forwarded = await self._forward_import(request, given, body)
+            return forwarded or ImportResult(given.task, "refused", summarize_problems(error.items, "the task"))
         except (Refused, ValueError) as error:
             return ImportResult(given.task, "refused", str(error))
+
+    async def _forward_import(
+        self, request: web.Request, given: TaskHistory, body: ImportRequest
+    ) -> ImportResult | None:
+        """Have a node with the plugins of one task import it. Returns None if no node has more than this one.
+
+        Each history is forwarded by itself, because the tasks of a request may need different nodes.
+        """
+        task_file = body.spec or msgspec.json.decode(_decode_history(given).build_task().effective.raw)
+        plugin_nodes = self._submits.plugin_nodes
+        choice = plugin_nodes.choose_nodes(find_plugin_references(task_file))
+        if choice is None:
+            return None
+
+        single = msgspec.json.encode(msgspec.structs.replace(body, histories=[given]))
+        answer = await plugin_nodes.fetch_response(request, single, choice)
+        if answer.status != 200:
+            raise Refused(msgspec.json.decode(answer.body, type=Problem))
+        return msgspec.json.decode(answer.body, type=list[ImportResult])[0]
 
     async def _import_history(self, given: TaskHistory, request: ImportRequest) -> ImportOutcome:
         """Check a history, with the new spec of the request if any, and have a replica store it.
 
         Raises Refused, InvalidSpec and ValueError.
         """
-        if (task := parse_task_id(given.task)) is None:
-            raise ValueError("this is not a task id")
-        if given.format != HISTORY_FORMAT:
-            raise ValueError(
-                f"the history has format {given.format}, and this version of collect-node reads {HISTORY_FORMAT}; "
-                "submit the task file instead"
-            )
-
+        history = _decode_history(given)
+        task = history.id
         data = base64.b64decode(given.facts)
-        history = SubmissionHistory(task.slot, task.submission, decompress_facts(data))
         entry = history.submission
         if request.spec is not None:
-            checked = await self._submits.check_replacement(request.spec, None)
+            checked = await self._submits.check_replacement(copy.deepcopy(request.spec), None)
             _replace_definition(history, checked, writer=self._core.writer, start_over=request.start_over)
             data = compress_facts(list(history.ledger.iter_facts()))
             home = (await self._submits.homes.choose_home([checked], reserve=not request.plan)).home
@@ -292,6 +308,18 @@ class HistoryTransfer:
 
     def _add_command(self, history: SubmissionHistory, indices: list[int], command: Command) -> None:
         _add_command(history, indices, command, writer=self._core.writer, key=uuid.uuid4().hex)
+
+
+def _decode_history(given: TaskHistory) -> SubmissionHistory:
+    """Decode the history of a task. Raises ValueError."""
+    if (task := parse_task_id(given.task)) is None:
+        raise ValueError("this is not a task id")
+    if given.format != HISTORY_FORMAT:
+        raise ValueError(
+            f"the history has format {given.format}, and this version of collect-node reads {HISTORY_FORMAT}; "
+            "submit the task file instead"
+        )
+    return SubmissionHistory(task.slot, task.submission, decompress_facts(base64.b64decode(given.facts)))
 
 
 def _replace_definition(history: SubmissionHistory, checked: CheckedSpec, *, writer: Writer, start_over: bool) -> None:

@@ -11,7 +11,6 @@ from collect_node.plugin import Source
 from collect_node.schema.spec import NewTask, TaskSpec, is_instant
 from collect_node.schema.tasks import TERMINAL, EditPlan, Task
 from node.api.context import Caller
-from node.api.request import decode_task, read_body
 from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
@@ -56,9 +55,8 @@ class TaskEdits:
         self, request: web.Request, task: PathTask, caller: Caller, *, reload: Reload = False
     ) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
-        task_file = decode_task(request, await read_body(request))
         current = await self.replicas.read_about(task, ReadTask)
-        checked = await self.submits.check_replacement(task_file, caller.tenant)
+        checked = await self.submits.read_replacement(request, caller.tenant)
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):

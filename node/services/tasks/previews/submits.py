@@ -12,7 +12,6 @@ from collect_node.schema.spec import MANUAL, TaskSpec
 from collect_node.schema.tasks import Coverage, SubmitPlan, Task
 from gossip.identity import NodeId
 from node.api.context import Caller, record_change
-from node.api.request import decode_task, read_body
 from node.api.route import post
 from node.api.signature import Param
 from node.calls import Call, handles
@@ -76,7 +75,7 @@ class TaskPreviews:
 
         It is refused as a submit would be, except for a task that exists with another spec.
         """
-        specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
+        specs = await self._submits.read_task_file(request, caller.tenant)
         await self._submits.admit_tasks(specs)
         await self._submits.batches.read_awaited_batch(specs[0])
         await self._check_name_conflict(specs[0])
@@ -178,7 +177,7 @@ class TaskPreviews:
         Returns at most 5 rows of up to 100 fields, within 15 seconds. Each value is text of at most 200 characters.
         Queues are not read. It is refused as a submit would be, and with 422 if the source fails.
         """
-        specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
+        specs = await self._submits.read_task_file(request, caller.tenant)
         first = specs[0]
         if first.spec.has_only_steps:
             raise build_refusal(409, "no-stream", NO_ROWS)

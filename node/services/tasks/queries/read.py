@@ -310,7 +310,7 @@ class TaskReads:
         task.recent_runs = reader.list_recent_outcomes()
         if task.run:
             task.warnings += task.run.warnings
-        task.warnings += list_abandoned_runs(reader, self.host.registry)
+        task.warnings += list_abandoned_runs(reader, self.host.mesh_registry)
         if task.changes and task.run:
             position = find_change_position(reader.live_task, task.run.id)
             if position:

@@ -144,7 +144,7 @@ class TaskStreams:
     @handles
     async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
         return describe_streams(
-            self.store.open_task(call.id), self.host.registry, self.host.settings.get(REPLICATION_SLOT_LAG)
+            self.store.open_task(call.id), self.host.mesh_registry, self.host.settings.get(REPLICATION_SLOT_LAG)
         )
 
 
@@ -246,12 +246,12 @@ class StreamLists:
         if reader.effective.spec.has_only_steps:
             return []
         task = describe_with_streams(reader)
-        streams = _outline_streams(reader, task, self.host.registry, self.host.settings.get(REPLICATION_SLOT_LAG))
+        streams = _outline_streams(reader, task, self.host.mesh_registry, self.host.settings.get(REPLICATION_SLOT_LAG))
         await add_site_summaries([task], self.host.rpc.call_local)
         streams = streams or [_describe_whole_task(task, reader.wall_ms)]
         if differing is not None:
             _mark_differences(streams, differing)
-        return _summarize_streams(task, streams, self.host.registry)
+        return _summarize_streams(task, streams, self.host.mesh_registry)
 
 
 def _mark_differences(streams: list[StreamDetail], names: list[str]) -> None:
