@@ -31,6 +31,7 @@ The node finds plugins, and learns what they can do, through these modules:
 
     registry      finds the installed plugins by kind and name
     entry_points  reads the entry points of the installed packages
+    versions      orders the versions of a plugin
     extras        the optional libraries, and which of them are installed
     traits        what the node knows about a built-in plugin without importing it
     maturity      marks each plugin and platform as stable, beta or experimental

@@ -1,6 +1,7 @@
 """Everything that a plugin needs. Subclass `Source`, `Sink` or `Transform`; docs/writing-plugins.md is the guide.
 
     base          the base classes, and the rules for positions and commits
+    blocking      runs the plain methods of a source or a sink in a thread
     capabilities  the optional base classes, such as `Erasable`; `traits` describes a sink by them
     data          records, batches, plans and checkpoints
     types         the type system; `values` converts values, and `arrow` and `arrow_values` columns
@@ -32,6 +33,7 @@ docs/internals/sink-state.md defines generation, identity, bookmark and scope.
 """
 
 from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
+from collect_node.plugin.blocking import run_async
 from collect_node.plugin.capabilities import (
     Comparable,
     Erasable,
@@ -88,7 +90,7 @@ __all__ = [  # noqa: RUF022 -- by subject
     "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform", "System",
     "Verifiable", "Comparable", "Repairable", "Erasable", "RoutesChanges", "Flushable", "WritesFiles",
     "FollowsLog", "ReadsRows", "ReadsByKey", "SinkTraits",
-    "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect",
+    "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect", "run_async",
     "Record", "Batch", "Position", "Rejected", "Dropped",
     "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
     "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",

@@ -7,6 +7,9 @@ one ended. The position that the sink has committed is the progress of the shard
 Exactly once. `Sink.commit` is a compare-and-set on the position of the shard, atomic with the records written since
 the last commit. If the position is not the expected one, another node has worked on the same shard. The sink then
 discards its uncommitted records and raises `PositionMoved`, and the node continues from the sink's position.
+
+Blocking libraries. A source or a sink may define any of its `async def` methods with a plain `def` instead. The node
+then calls it in a thread, which all plain methods of the instance share; see `blocking`.
 """
 
 import contextlib
@@ -14,13 +17,31 @@ import functools
 import hashlib
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
 from msgspec.structs import replace
 
+from collect_node.plugin.blocking import (
+    call_in_thread,
+    is_asynchronous,
+    may_block,
+    raise_if_cancelled,
+    runs_in_thread,
+    wrap_plain_methods,
+)
 from collect_node.plugin.capabilities import (
     SINK_CAPABILITIES,
     SOURCE_CAPABILITIES,
@@ -60,6 +81,7 @@ if TYPE_CHECKING:
     OptionsT = typing_extensions.TypeVar("OptionsT", bound=PluginOptions, default=Any)
 else:  # Python 3.11 has no defaults for type variables
     OptionsT = TypeVar("OptionsT", bound=PluginOptions)
+_T = TypeVar("_T")
 
 
 def _defines_method(plugin: type, name: str) -> bool:
@@ -112,6 +134,7 @@ class Plugin(ABC, Generic[OptionsT]):
                         cls.Options = argument
         cls.uses_paths |= _defines_method(cls, "list_paths")
 
+    @may_block
     async def initialize(self, context: PluginContext) -> None:
         """Store `context` and `options`. To open connections, override it and call `super().initialize(context)`."""
         self.context = context
@@ -232,11 +255,14 @@ class Source(Plugin[OptionsT]):
             cls.captures_changes = True
         if not cls.replayable:
             cls.effect = Effect.AT_LEAST_ONCE
+        wrap_plain_methods(cls)
 
     @abstractmethod
+    @may_block
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches of the shard, in order. The first one starts at `context.resume`."""
 
+    @may_block
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Split a run into shards that cover the request without overlapping. Must not write anything.
 
@@ -245,6 +271,7 @@ class Source(Plugin[OptionsT]):
         await self.check_connection()
         return [ShardPlan(key="0")]
 
+    @may_block
     async def check_connection(self) -> None:
         """Check that the source can be read. Raise `Permanent` or `Retryable` with a text that names the remedy."""
 
@@ -252,6 +279,7 @@ class Source(Plugin[OptionsT]):
     def check_file(options: OptionsT, file: Path) -> None:
         """Raise `InvalidOption` if a file of `list_paths` cannot be read. Called at submit: read only a few bytes."""
 
+    @may_block
     async def discover(self) -> list[Stream]:
         """List the tables, collections or queues that the source offers."""
         return []
@@ -269,14 +297,17 @@ class Source(Plugin[OptionsT]):
         """Tell what each selector of the options has found since `collect` was last called."""
         return []
 
+    @may_block
     async def list_streams(self) -> list[str]:
         """Name the streams that the options select. Default: all that `discover` finds."""
         return [stream.name for stream in await self.discover()]
 
+    @may_block
     async def list_all_streams(self) -> list[str] | None:
         """Name the streams including those that the option `exclude` leaves out. None: they are unknown."""
         return None
 
+    @may_block
     async def describe_stream(self, name: str) -> Stream:
         """Return the fields and the primary key of a stream; of the only one if `name` is empty.
 
@@ -284,13 +315,16 @@ class Source(Plugin[OptionsT]):
         """
         return Stream(name=name)
 
+    @may_block
     async def has_field(self, stream: Stream, field: str) -> bool:
         """Tell whether the field can be the cursor of a stream. If not, the node copies the stream in full."""
         return not stream.schema.fields or field in stream.schema.index_fields()
 
+    @may_block
     async def warm_up(self) -> None:
         """Load drivers, sign in and fill the cache, but read no records. Another instance starts a run in seconds."""
 
+    @may_block
     async def acknowledge(self, position: Position) -> None:
         """Let the source forget the records up to this position: all sinks have committed them."""
 
@@ -299,6 +333,7 @@ class Source(Plugin[OptionsT]):
         """Whether the source gives no more records before the next `acknowledge`. The node then commits at once."""
         return False
 
+    @may_block
     async def shutdown(self) -> None:
         """Release all resources. It may be called twice."""
 
@@ -315,56 +350,40 @@ class RecordSource(Source[OptionsT]):
     counted_positions = True
 
     @abstractmethod
-    def read_records(self) -> AsyncGenerator[Record, None]:
-        """Yield all records from an `async def`, each as a dict, and in the same order each time if possible."""
+    def read_records(self) -> Iterable[Record] | AsyncGenerator[Record, None]:
+        """Yield all records, each as a dict, and in the same order each time if possible.
+
+        A plain `def` runs in a thread, and may also return a list. It is suspended while the sinks are behind. An
+        `async def` runs in the event loop, and must not block.
+        """
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the records in batches. A position is [restarts, records since the last restart, their checksum]."""
         position = context.resume
         restarts, count, stored_checksum = position or (0, 0, "")
-        checksum = hashlib.blake2b(digest_size=16)
-        async with contextlib.AsyncExitStack() as stack:
-            records = self.read_records()
-            if "aclose" not in dir(records):
-                raise Permanent("read_records must be an `async def` that uses `yield`", code="plugin")
-            stack.push_async_callback(records.aclose)
-
+        async with contextlib.aclosing(_RecordReader(self)) as reader:
             # After an interruption, skip the stored records. If they are no longer the same, start again.
-            for _ in range(count):
-                checksum.update(to_json(await anext(records, None)))
-            if count and checksum.hexdigest() != stored_checksum:
+            await reader.restart()
+            await reader.skip_records(count)
+            if count and reader.checksum.hexdigest() != stored_checksum:
                 self.context.log("the source has changed since the interruption; all its rows are read again")
                 restarts += 1
                 count = 0
-                checksum = hashlib.blake2b(digest_size=16)
-                await stack.aclose()
-                records = await stack.enter_async_context(contextlib.aclosing(self.read_records()))
+                await reader.restart()
 
             while True:
-                copies = list[Record]()
-                encoded = []
-                batch = Batch("", copies, position, None)
-                async for record in records:
-                    encoded.append(_encode_record(record))
-                    copies.append(dict(record))  # the source may fill the same dict again
-                    batch.bytes += len(encoded[-1])
-                    if len(batch.records) >= context.batch_records or batch.bytes >= context.batch_bytes:
-                        break
-                if not batch.records:
+                records, encoded = await reader.read_records(context.batch_records, context.batch_bytes)
+                if not records:
                     return
-
-                # The copies are shallow, so a list or a dict inside a record may have changed since it was yielded.
-                if list(map(to_json, batch.records)) != encoded:
-                    raise Permanent("read_records changes a value after yielding it; yield a copy", code="plugin")
-                checksum.update(b"".join(encoded))
                 if not context.accepts_columns:  # JSON would write NaN as null
                     self._spell_special_numbers(
-                        row for row, text in zip(copies, encoded, strict=True) if b"null" in text
+                        row for row, text in zip(records, encoded, strict=True) if b"null" in text
                     )
 
-                count += len(batch.records)
-                position = batch.end = [restarts, count, checksum.hexdigest()]
-                yield batch
+                count += len(records)
+                end = [restarts, count, reader.checksum.hexdigest()]
+                yield Batch("", records, position, end, bytes=sum(map(len, encoded)))
+                position = end
 
     def _spell_special_numbers(self, records: Iterable[Record]) -> None:
         for record in records:
@@ -372,6 +391,100 @@ class RecordSource(Source[OptionsT]):
                 if count := count_special_numbers(value):
                     record[name] = to_json_value(value)
                     self.context.count_changed_values(name, "NaN or infinity was stored as text", count)
+
+
+class _RecordReader:
+    """Takes the records of `RecordSource.read_records`, whether that is asynchronous or plain.
+
+    Attributes:
+        checksum: Covers all records that were skipped or read since the last restart.
+
+    """
+
+    def __init__(self, source: RecordSource[Any]) -> None:
+        self._source = source
+        self._records: Iterator[Record] | AsyncGenerator[Record, None] = iter(())
+        self.checksum = hashlib.blake2b(digest_size=16)
+
+    async def restart(self) -> None:
+        """Begin to read from the first record."""
+        await self.aclose()
+        self.checksum = hashlib.blake2b(digest_size=16)
+        if inspect.isasyncgenfunction(inspect.unwrap(self._source.read_records)):
+            self._records = self._call_source()
+        else:
+            self._records = await self._call_in_thread(self._call_source)
+
+    def _call_source(self) -> Iterator[Record] | AsyncGenerator[Record, None]:
+        records: object = self._source.read_records()
+        if isinstance(records, AsyncGenerator):
+            return records
+        if not isinstance(records, Iterable) or isinstance(records, str | bytes | Mapping):
+            raise Permanent(f"read_records returns a {type(records).__name__}; yield one dict per row", code="plugin")
+        return iter(records)
+
+    async def skip_records(self, count: int) -> None:
+        """Add the next records to the checksum, without keeping them."""
+
+        def skip(record: Record) -> bool:
+            nonlocal count
+            self.checksum.update(to_json(record))
+            count -= 1
+            return count > 0
+
+        if count:
+            await self._pass_records(skip)
+
+    async def read_records(self, max_records: int, max_bytes: int) -> tuple[list[Record], list[bytes]]:
+        """Return copies of the next records and their JSON texts, until a limit is reached; none at the end."""
+        copies = list[Record]()
+        encoded = list[bytes]()
+        size = 0
+
+        def keep(record: Record) -> bool:
+            nonlocal size
+            encoded.append(_encode_record(record))
+            copies.append(dict(record))  # the source may fill the same dict again
+            size += len(encoded[-1])
+            return len(copies) < max_records and size < max_bytes
+
+        await self._pass_records(keep)
+
+        # The copies are shallow, so a list or a dict inside a record may have changed since it was yielded.
+        if list(map(to_json, copies)) != encoded:
+            raise Permanent("read_records changes a value after yielding it; yield a copy", code="plugin")
+        self.checksum.update(b"".join(encoded))
+        return copies, encoded
+
+    async def _pass_records(self, take: Callable[[Record], bool]) -> None:
+        """Call `take` with each next record, until it returns False or the records end."""
+        records = self._records
+        if isinstance(records, AsyncGenerator):
+            async for record in records:
+                if not take(record):
+                    break
+            return
+
+        # One call takes many records, because a switch between the threads costs more than a record does.
+        def pass_plain_records() -> None:
+            for record in records:
+                raise_if_cancelled()
+                if not take(record):
+                    break
+
+        await self._call_in_thread(pass_plain_records)
+
+    async def aclose(self) -> None:
+        """Close the generator, so that it releases its files and connections."""
+        records = self._records
+        self._records = iter(())
+        if isinstance(records, AsyncGenerator):
+            await records.aclose()
+        elif isinstance(records, Generator):
+            await self._call_in_thread(records.close)
+
+    async def _call_in_thread(self, function: Callable[[], _T]) -> _T:
+        return await call_in_thread(self._source, "read_records", function)
 
 
 def _encode_record(record: object) -> bytes:
@@ -422,11 +535,17 @@ class Sink(Plugin[OptionsT]):
     separates_sites: ClassVar[bool] = False
     stream_options: ClassVar[tuple[str, ...]] = ()
 
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        wrap_plain_methods(cls)
+
     @abstractmethod
+    @may_block
     async def open(self, context: SinkContext) -> Checkpoint:
         """Prepare to write one shard, and return its last committed checkpoint: `Checkpoint()` for a new shard."""
 
     @abstractmethod
+    @may_block
     async def write(self, batch: Batch) -> None:
         """Accept a batch, to be stored by the next commit.
 
@@ -438,6 +557,7 @@ class Sink(Plugin[OptionsT]):
         """
 
     @abstractmethod
+    @may_block
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Store the written records and the checkpoint `to` atomically, if the stored position is still `expected`.
 
@@ -449,9 +569,11 @@ class Sink(Plugin[OptionsT]):
 
         """
 
+    @may_block
     async def publish(self, run: RunSummary) -> None:
         """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
 
+    @may_block
     async def check_batch(self, batch: Batch) -> None:
         """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""
 
@@ -470,6 +592,7 @@ class Sink(Plugin[OptionsT]):
         """Tell whether streams whose names differ only in case get different places. If not, one gets a suffix."""
         return False
 
+    @may_block
     async def shutdown(self) -> None:
         """Release all resources, and discard uncommitted records. It may be called twice."""
 
@@ -495,11 +618,13 @@ class AppendSink(Sink[OptionsT], RoutesChanges):
         """Give each table an instance of its own, unless all have the same options."""
         return None if is_shared else _TableRouter(create_sink, typed=cls.typed)
 
+    @may_block
     async def open(self, context: SinkContext) -> Checkpoint:
         """Store `shard`, and return the position that the shard has last reported to the mesh."""
         self.shard = context
         return Checkpoint(context.resume)
 
+    @may_block
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         """Do nothing, because `write` has delivered the records."""
 
@@ -697,16 +822,25 @@ def _list_declarations(contract: type) -> Sequence[tuple[str, Any]]:
     return inspect.getmembers(contract, inspect.isroutine)
 
 
+def _is_generator(method: Callable[..., Any]) -> bool:
+    function = inspect.unwrap(method)
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
 def _find_wrong_method(plugin: type, contracts: Iterable[type]) -> str | None:
-    """Find a method that is a plain function where its base class has a coroutine, or the other way round."""
+    """Find a method that the node could not call, such as a coroutine where its base class has a plain function."""
     methods = dict(inspect.getmembers(plugin, inspect.isroutine))
     declarations = [member for contract in contracts for member in _list_declarations(contract)]
     for name, declared in declarations:
         method = methods.get(name, declared)
-        is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
+        if runs_in_thread(method):
+            continue
+        is_async = is_asynchronous(method)
         if name in ("collect", "read_records", "read_rows", "read_copy", "preview_table"):
-            if is_async or inspect.isgeneratorfunction(method):
-                return f"its {name} must be an `async def` that uses `yield`"
-        elif is_async != inspect.iscoroutinefunction(declared):
+            if is_async:
+                return f"its {name} must use `yield`"
+        elif is_asynchronous(declared) and _is_generator(method):
+            return f"its {name} must return its result, and not use `yield`"
+        elif is_async != is_asynchronous(declared):
             return f"its {name} must be {'a plain `def`' if is_async else 'an `async def`'}"
     return None

@@ -9,6 +9,7 @@ from abc import ABCMeta, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
+from collect_node.plugin.blocking import may_block
 from collect_node.plugin.changes import ChangeContext, ChangePreview, SlotSize
 from collect_node.plugin.context import PluginContext, Roots
 from collect_node.plugin.copies import HISTORY_OBSTACLE, CopyContext, Repair, RowSelection, StoredCopy, digest_rows
@@ -55,14 +56,17 @@ class Verifiable(Capability):
     """
 
     @abstractmethod
+    @may_block
     async def read_history(self, task: str) -> SinkHistory:
         """Return what the sink remembers of the task with this id."""
 
     @abstractmethod
+    @may_block
     async def write_identity(self, task: str, identity: str) -> None:
         """Store a short text that identifies the task, in place of the previous one."""
 
     @abstractmethod
+    @may_block
     async def verify_published(self, task: str, *, accept: bool) -> str:
         """Describe published records that are missing, such as "table 'orders' does not exist"; "" if none are.
 
@@ -71,6 +75,7 @@ class Verifiable(Capability):
         """
 
     @abstractmethod
+    @may_block
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
@@ -84,12 +89,15 @@ class Verifiable(Capability):
         """
 
     @abstractmethod
+    @may_block
     async def read_content(self, task: str) -> SinkContent:
         """Describe what the destination holds, without changing it. `collect copy` asks before it replaces records."""
 
+    @may_block
     async def take_over(self, task: str) -> None:
         """Make the task the owner of a foreign destination. Its records stay until the task starts over."""
 
+    @may_block
     async def discard_unpublished(self, task: str) -> None:
         """Remove the records that the task has staged. None of its runs is executing, and none will continue."""
 
@@ -103,12 +111,14 @@ class Comparable(Capability):
     context: PluginContext
 
     @abstractmethod
+    @may_block
     def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
         """Yield the rows of a copy, best in the order of their key; none if the destination is missing.
 
         Called after `describe_copy`, any number of times. It must not change anything. Positions are ignored.
         """
 
+    @may_block
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         """Describe the copy of a stream. To add what you know, override it and call `super().describe_copy(copy)`.
 
@@ -131,14 +141,17 @@ class Comparable(Capability):
             repair_obstacle=obstacle and f"{obstacle}; to replace the copy, {self.context.refresh}",
         )
 
+    @may_block
     async def count_copy(self, copy: CopyContext) -> int | None:
         """Count the rows of a copy without reading them; only those of its scope. None: they must be read."""
         return None
 
+    @may_block
     async def was_erased(self, copy: CopyContext) -> bool:
         """Check whether `Erasable.erase_records` has ever deleted most rows of a copy. An empty one is then no loss."""
         return False
 
+    @may_block
     async def compute_fingerprint(self, task: str, previous: str) -> str:
         """Return a short text that changes whenever rows of the destination are added, updated or deleted; "" for none.
 
@@ -155,6 +168,7 @@ class Repairable(Comparable, Capability):
     """`collect diff --repair` can rewrite the rows that differ."""
 
     @abstractmethod
+    @may_block
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         """Rewrite some rows in one atomic step. The task may be running, and its positions must stay as they are.
 
@@ -167,9 +181,11 @@ class Erasable(Capability):
     """`collect task erase` and retention rules can delete rows from the sink."""
 
     @abstractmethod
+    @may_block
     async def erase_records(self, erasure: Erasure) -> int:
         """Delete the stored records that match, and return their number. Called without `open`."""
 
+    @may_block
     async def find_remains(self, erasure: Erasure) -> list[str]:
         """Name the places where the sink's own state, such as a stored position, still contains an erased value."""
         return []
@@ -200,6 +216,7 @@ class Flushable(Capability):
     """
 
     @abstractmethod
+    @may_block
     async def flush(self, expected: Position) -> None:
         """Free the memory of the written records, without making them visible. The next commit includes them.
 
@@ -254,12 +271,14 @@ class ReadsRows(Capability):
     """`collect diff` reads the source directly. Otherwise it calls `plan` and `collect`."""
 
     @abstractmethod
+    @may_block
     def read_rows(self, stream: str, selection: RowSelection, context: CollectContext) -> AsyncGenerator[Batch, None]:
         """Yield at least the selected rows of a stream as they are now, by its primary key.
 
         It must change nothing. Yield one batch even if there is no row; positions are ignored.
         """
 
+    @may_block
     async def list_unread_columns(self, stream: str) -> dict[str, str]:
         """Map each column of a stream that `read_rows` leaves out to the reason, such as "the log lacks it"."""
         del stream
@@ -273,10 +292,12 @@ class ReadsByKey(ReadsRows, Capability):
     """
 
     @abstractmethod
+    @may_block
     async def split_rows(self, stream: str, count: int) -> list[int]:
         """Return ascending integers of the key's first field that cut a stream into about `count` parts."""
 
     @abstractmethod
+    @may_block
     async def count_rows(self, stream: str) -> int:
         """Count the rows of a stream without reading them, for `collect diff --quick`."""
 
@@ -287,14 +308,17 @@ class FollowsLog(ReadsRows, Capability):
     It needs `read_rows`, because a comparison must not move its position in the log.
     """
 
+    @may_block
     async def preview_changes(self, changes: ChangeContext) -> ChangePreview:
         """Check the server and the tables, but create nothing there."""
         raise Permanent("cannot be tried without following its log", code="plugin")
 
     @abstractmethod
+    @may_block
     def preview_table(self, table: str, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the first rows of a table as a load would, without the log."""
 
+    @may_block
     async def release(self, owner: str, slot: str) -> None:
         """Drop what the source keeps on its server for a task, because the task was cancelled or deleted.
 
@@ -302,6 +326,7 @@ class FollowsLog(ReadsRows, Capability):
         called if `format_release` returns a text, and may be called again.
         """
 
+    @may_block
     async def measure_slot(self, owner: str, slot: str) -> SlotSize | None:
         """Ask how much log the server keeps for a task; None if it keeps none.
 
@@ -310,6 +335,7 @@ class FollowsLog(ReadsRows, Capability):
         """
         return None
 
+    @may_block
     async def measure_retention(self) -> float | None:
         """Ask for how many seconds the server keeps its log of changes, whoever reads it; None if that is unknown."""
         return None

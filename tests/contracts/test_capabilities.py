@@ -31,7 +31,7 @@ def test_a_method_needs_its_class(parent: type[Plugin], base: type, capability: 
 
 @pytest.mark.parametrize(
     ("methods", "fault"),
-    [({}, "lacks erase_records"), ({"erase_records": lambda *_: 0}, "erase_records must be an `async def`")],
+    [({}, "lacks erase_records"), ({"erase_records": lambda *_: (yield)}, "erase_records must return its result")],
 )
 def test_a_class_needs_its_methods(methods: dict[str, Any], fault: str) -> None:
     with pytest.raises(ValueError, match=fault):

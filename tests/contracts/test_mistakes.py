@@ -28,12 +28,12 @@ async def coroutine(*_: object) -> None:
 @pytest.mark.parametrize(
     ("parent", "base", "methods", "remedy"),
     [
-        (RecordSource, Source, {"read_records": plain_generator}, "`async def` that uses `yield`"),
-        (RecordSource, Source, {"read_records": coroutine}, "`async def` that uses `yield`"),
-        (Source, Source, {"collect": plain_generator}, "`async def` that uses `yield`"),
-        (BenchSource, Source, {"initialize": lambda *_: None}, "initialize must be an `async def`"),
+        (RecordSource, Source, {"read_records": coroutine}, "read_records must use `yield`"),
+        (Source, Source, {"collect": coroutine}, "collect must use `yield`"),
+        (BenchSource, Source, {"plan": plain_generator}, "plan must return its result, and not use `yield`"),
         (BenchSource, Source, {"__init__": lambda _self, _options: None}, "__init__ must take no arguments"),
-        (AppendSink, Sink, {"write": lambda *_: None}, "write must be an `async def`"),
+        (AppendSink, Sink, {"write": plain_generator}, "write must return its result, and not use `yield`"),
+        (Transform, Transform, {"apply": len, "initialize": lambda *_: None}, "initialize must be an `async def`"),
         (Transform, Transform, {"apply": coroutine}, "apply must be a plain `def`"),
     ],
 )
