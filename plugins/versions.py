@@ -1,8 +1,11 @@
-"""Orders the versions of a plugin."""
+"""Orders the versions of a plugin, and says which nodes have which."""
 
 import functools
+from collections.abc import Iterable
 
 from packaging.version import InvalidVersion, Version
+
+from collect_node.grouping import group_pairs
 
 _OLDEST = Version("0.dev0")
 
@@ -17,3 +20,10 @@ def rank_version(text: str) -> tuple[Version, str]:
         return Version(text), text
     except InvalidVersion:
         return _OLDEST, text
+
+
+def format_node_versions(nodes: Iterable[tuple[str, str]]) -> str:
+    """Format pairs of a node's name and its version of a plugin, newest first: "2.0 on a; 1.0 on b, c"."""
+    names = group_pairs((version, name) for name, version in sorted(nodes))
+    newest_first = sorted(names, key=rank_version, reverse=True)
+    return "; ".join(f"{version} on {', '.join(names[version])}" for version in newest_first)

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from plugins.versions import rank_version
-
 from collect_node.plugin import Plugin, Sink, Source
 from gossip.identity import NodeId
 from node.core.machine import Core
 from node.core.protocol.messages import NodeInfo
 from plugins.outlines import build_stand_in
 from plugins.registry import BASES, Registry
+from plugins.versions import rank_version
 
 
 class MeshRegistry(Registry):

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-from plugins.versions import format_node_versions
 
 from collect_node.platform.processes import read_open_file_limits
 from collect_node.plugin.faults import split_remedy
@@ -31,6 +30,7 @@ from node.security.roster import RosterEntry
 from node.service import Service, ServiceHost
 from node.spec.functions import CODE_OFFER, is_sent_offer
 from plugins.extras import find_missing_modules
+from plugins.versions import format_node_versions
 
 MAX_CLOCK_SKEW = 1.0
 """Seconds. Schedules may have steps of a second."""

@@ -111,9 +111,8 @@ def _fetch_mesh_plugins(endpoint: Endpoint) -> list["PluginInfo"]:
 
 
 def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
-    from plugins.versions import format_node_versions
-
     from plugins.shared.options.reference import describe_tables
+    from plugins.versions import format_node_versions
 
     role = info.kind
     head = {

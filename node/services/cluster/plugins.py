@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import msgspec
-from plugins.versions import rank_version
 
 from gossip.identity import NodeId
 from node.api.response import JSON, NDJSON
@@ -18,6 +17,7 @@ from node.runtime.mesh_plugins import map_outside_versions
 from node.service import ServiceHost
 from node.systems import describe_installation
 from plugins.registry import PluginInfo
+from plugins.versions import rank_version
 
 DESCRIBE_TIMEOUT = 2.0
 """Seconds that a node has to describe a plugin. Without its answer, only the name and the versions are listed."""

@@ -246,6 +246,10 @@ class BulkSubmit:
             unbatched=self._unbatched,
         )
 
+    @property
+    def has_stored_tasks(self) -> bool:
+        return any(self._ids)
+
     async def finish_pending_submits(self) -> None:
         """Let the running submits end. Their tasks stay, and a repeated request finds them."""
         await asyncio.gather(*self._pending, return_exceptions=True)
@@ -367,7 +371,12 @@ class BulkSubmits:
                 all_lines = await body.read_all_lines()
                 references = await _find_line_references(all_lines)
                 await submit.finish_pending_submits()
-                await plugin_nodes.forward_request(request, b"\n".join(all_lines) + b"\n", references, key=key)
+                try:
+                    await plugin_nodes.forward_request(request, b"\n".join(all_lines) + b"\n", references, key=key)
+                except Refused as refused:
+                    if submit.has_stored_tasks:
+                        refused.problem = msgspec.structs.replace(refused.problem, state_changed=True)
+                    raise
                 may_forward = False  # no node has the plugins of all lines
             await submit.submit_lines(group)
 

@@ -14,7 +14,6 @@ from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 from aiohttp import web
-from plugins.versions import rank_version
 
 from gossip.identity import NodeId
 from node.api.forwarding import (
@@ -33,6 +32,7 @@ from node.runtime.calls import NoAnswer, run_concurrently
 from node.service import ServiceHost
 from node.spec.outside_plugins import PluginReference, list_unknown_options
 from plugins.registry import is_built_in
+from plugins.versions import rank_version
 
 T = TypeVar("T")
 
@@ -224,7 +224,7 @@ class PluginNodes:
         if outdated:
             detail = (
                 f"this node lacks {choice.lacking}, and the nodes that have it run a version of collect-node that "
-                f"takes no forwarded requests; send the request to {join_names(outdated)}, or upgrade collect-node there"
+                f"takes no forwarded requests; send the request to {join_names(outdated)}, or upgrade them"
             )
         else:
             detail = (
