@@ -51,6 +51,10 @@ def build_stand_in(base: type[Plugin], outline: Mapping[str, Any], option_names:
         outline: What the other node has announced. Names that this version does not know are ignored.
         option_names: The options of the plugin. The stand-in accepts any value for them.
 
+    Raises:
+        TypeError: An attribute has a value of the wrong type.
+        ValueError: An attribute has a value that this version does not know.
+
     """
     top_level = [name for name in option_names if "." not in name]
     fields = {f"option_{index}": name for index, name in enumerate(top_level)}  # a name need not be an identifier

@@ -51,7 +51,10 @@ class MeshRegistry(Registry):
         newest = max(holders, key=lambda info: rank_version(info.plugins[key]))
         announced = newest.outside_outlines[key], newest.outside_options[key]
         if key not in self._stand_ins or self._stand_ins[key][0] != announced:
-            self._stand_ins[key] = announced, build_stand_in(BASES[kind], *announced)
+            try:
+                self._stand_ins[key] = announced, build_stand_in(BASES[kind], *announced)
+            except (TypeError, ValueError):  # a plugin of another node must not crash this node's scheduler
+                return None
         return self._stand_ins[key][1]
 
 

@@ -54,7 +54,7 @@ class SinkOptions(PluginOptions):
 class AcmeSink(AppendSink[SinkOptions]):
     async def write(self, batch):
         if self.options.refuses and batch.records:
-            raise RecordError("no")
+            raise RecordError(batch.records[0], "no")
 '''
 NEW_CODE = CODE.replace("# NEW OPTIONS", 'encoding: str = "utf-8"')
 QUEUE_CODE = """
@@ -124,11 +124,15 @@ def mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mesh]:
 
 
 async def submit_to_steward(node: Node, spec: dict[str, Any]) -> Task:
-    """Submit a task under new names until `node` is its steward, and wait for its end."""
+    """Submit a task under new names until `node` is its steward, and wait for its end.
+
+    NAME in the spec stands for the name of the task.
+    """
     async with node.open_client() as client:
 
         async def submit_once() -> Task | None:
-            task = await client.submit_task(spec | {"name": f"t-{uuid.uuid4().hex}"})
+            named = json.dumps(spec | {"name": "NAME"}).replace("NAME", f"t-{uuid.uuid4().hex}")
+            task = await client.submit_task(json.loads(named))
             return task if task.steward == node.id else None
 
         return await wait_for_end(node, (await wait_until(submit_once, "a task of this steward")).id)
@@ -195,7 +199,7 @@ async def test_a_forwarded_request_has_the_rights_of_its_caller(mesh: Mesh) -> N
         edited = await send(bare, "PUT", "/v1/tasks/hers", edit, ada | {"If-Match": '"0"'})
         assert (edited.status, edited.headers["ETag"]) == (200, '"1"')
 
-    entries = (await send(bare, "GET", "/v1/audit?who=ada")).body
+    entries = (await send(bare, "GET", "/v1/audit?who=ada")).body["entries"]
     done = [entry for entry in entries if entry["status"] < 300]
     assert [entry["operation"] for entry in done] == ["create_task", "replace_task"]
     assert done[1]["changes"]["/source/patience"] == [None, 9]
@@ -238,14 +242,13 @@ async def test_an_import_is_checked_by_a_node_with_the_plugin(mesh: Mesh) -> Non
 
 async def test_a_steward_without_the_plugin_decides_as_one_with_it(mesh: Mesh) -> None:
     bare = mesh.nodes[0]
-    spec = build_task() | {"sink": {"plugin": "jsonl", "path": f"out/{uuid.uuid4().hex}"}}
-    task = await submit_to_steward(bare, spec)
+    task = await submit_to_steward(bare, build_task() | {"sink": {"plugin": "jsonl", "path": "out/NAME"}})
     path = f"/v1/tasks/{task.id}"
-    assert task.state == "succeeded"
+    assert task.state == "succeeded", task.reason
     assert (await send(bare, "GET", f"{path}/export")).body == {"id": 1}
 
     def edit_source(**options: Any) -> dict[str, Any]:
-        return spec | {"name": task.name, "source": {"plugin": "acme", **options}}
+        return task.spec | {"source": {"plugin": "acme", **options}}
 
     operational = await send(bare, "PUT", path, edit_source(patience=60))
     assert (operational.status, operational.body["warnings"]) == (200, [])
