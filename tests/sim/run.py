@@ -12,7 +12,7 @@ from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
 from node.tuning import freeze_loaded_objects, tune_interpreter
-from tests.sim import bad_ids, clones, conflicts, coverage, outages, replacement
+from tests.sim import bad_ids, clones, conflicts, coverage, lone_executors, outages, replacement
 from tests.sim.regions import REGIONS
 from tests.sim.world import World
 
@@ -55,6 +55,8 @@ def simulate_world(
             world.hits += outages.simulate_outages(seed)
         if seed % bad_ids.ONE_IN == bad_ids.SEED_REMAINDER:
             world.hits += bad_ids.simulate_bad_ids(seed)
+        if seed % lone_executors.ONE_IN == lone_executors.SEED_REMAINDER:
+            world.hits += lone_executors.simulate_lone_executor(seed)
     except Exception as error:  # noqa: BLE001 -- a crash of the code under test is a finding like any other
         where = traceback.extract_tb(error.__traceback__)[-1]
         failure = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"
