@@ -11,6 +11,7 @@ reports the other as broken.
 import functools
 import importlib.metadata
 import pkgutil
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol, cast
@@ -92,6 +93,8 @@ class _Registration(msgspec.Struct):
 class PluginRegistry(Protocol):
     """Finds plugin classes by name. Raises Permanent for a plugin that this node does not have."""
 
+    def find_plugin(self, kind: str, name: str) -> type[Plugin] | None: ...
+    def get_version(self, kind: str, name: str) -> str: ...
     def get_source(self, name: str) -> type[Source]: ...
     def get_sink(self, name: str) -> type[Sink]: ...
     def get_transform(self, name: str) -> type[Transform]: ...
@@ -233,7 +236,7 @@ class Registry:
         """Map `kind:name` to the option names of every working outside plugin. A node announces this list."""
         plugins = {":".join(key): self.find_plugin(*key) for key in sorted(self._entries)}
         return {
-            key: _list_cached_option_names(plugin.Options)
+            key: _list_options(plugin)
             for key, plugin in plugins.items()
             if plugin is not None and not is_built_in(plugin)
         }
@@ -272,7 +275,15 @@ def is_built_in(plugin: type[Plugin]) -> bool:
     return plugin.__module__.partition(".")[0] in INTERNAL_PACKAGES
 
 
-_list_cached_option_names = functools.cache(list_option_names)
+def list_plugin_packages(plugin: type) -> set[str]:
+    """Return the top-level packages that hold the code of an outside plugin, including that of its base classes."""
+    packages = {base.__module__.partition(".")[0] for base in plugin.__mro__}
+    return packages - {"collect_node", *INTERNAL_PACKAGES, *sys.stdlib_module_names}
+
+
+@functools.cache
+def _list_options(plugin: type[Plugin]) -> list[str]:
+    return list_option_names(plugin.Options)
 
 
 def _load_plugin(kind: str, entry: _Registration) -> type[Plugin] | None:

@@ -537,6 +537,7 @@ class RunFact(Fact, frozen=True, array_like=True):
         fault: The machine-readable form of `error`.
         host_failures: The hosts on which this run or earlier ones have failed; see `node.core.scheduling.avoidance`.
         takeovers: The last takeovers during this run, oldest first. A steward of version 3.4.0 records none.
+        plugin_versions: The version of each outside plugin with which the run began, by "kind:name".
 
     """
 
@@ -567,6 +568,7 @@ class RunFact(Fact, frozen=True, array_like=True):
     fault: Fault | None = None
     host_failures: tuple[HostFailure, ...] = ()
     takeovers: tuple[Takeover, ...] = ()
+    plugin_versions: dict[str, str] = {}
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:

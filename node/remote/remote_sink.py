@@ -244,7 +244,7 @@ async def connect_sink(
     replay = Replay(letters=(None,)) if job.replay else None  # says only that this is a replay
     serving = Job(
         key=JobKey(job.key.task, "", JobKind.SERVE, job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
-        mode=job.mode, stream=job.stream, load_ms=job.load_ms, replay=replay,
+        mode=job.mode, stream=job.stream, load_ms=job.load_ms, replay=replay, plugin_versions=job.plugin_versions,
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(pack_job(serving), node=job.sink_nodes[index]))
     session = _Session(ask, name, drain_job)

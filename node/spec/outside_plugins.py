@@ -42,8 +42,11 @@ class PluginReference(NamedTuple):
 
 def list_plugin_references(spec: TaskSpec) -> list[PluginReference]:
     """List every table of a checked task that holds options of a plugin."""
-    source = spec.source["plugin"]
-    references = [PluginReference("source", source, table) for table in (spec.source, *list_stream_options(spec))]
+    references = [PluginReference("source", spec.source["plugin"], spec.source)]
+    if spec.streams:
+        references += [PluginReference("source", spec.source["plugin"], table) for table in list_stream_options(spec)]
+    if spec.targets is not None and spec.targets.source is not None:
+        references.append(PluginReference("source", spec.targets.source["plugin"], spec.targets.source))
     references += [PluginReference("sink", table["plugin"], table) for table in spec.sink]
     references += [PluginReference("transform", table["plugin"], table) for table in list_all_transforms(spec)]
     return references

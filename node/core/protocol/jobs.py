@@ -400,6 +400,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         names: The tables and columns that earlier runs have bound or found, or that the user has accepted.
         run_names: The further names that earlier attempts and retries of this run have bound. Only for a solo job.
         earlier_tables: The `ChangePosition.tables` of the last checkpoint. Only for a change stream that starts over.
+        plugin_versions: The version of each outside plugin with which the run began, by "kind:name". A job that uses
+            another one warns of it.
         base: The counts of the shard's earlier attempts. Reports send them back, because the steward's own totals may
             already include a part of this job, if the job was leased again while it ran.
 
@@ -481,6 +483,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
     base: Totals | None = None
+    plugin_versions: dict[str, str] = {}
 
     @property
     def run_policy(self) -> RunPolicy:

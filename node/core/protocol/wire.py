@@ -112,6 +112,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Whether the job may write the stored forms of protocol 8. A later protocol needs a field of its own."""
     selectors: Fields = {}
     base: Totals | None = None
+    plugin_versions: dict[str, str] = {}
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):

@@ -1,7 +1,7 @@
 """Which nodes can run a task, why the others cannot, and how the nodes learn what each of them offers."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -11,6 +11,7 @@ from gossip.identity import NodeId
 from gossip.member import LIVE, Member, PeerRotation
 from node.core.protocol.messages import NodeInfo, NodeInfoReceived
 from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
+from node.spec.outside_plugins import PluginReference, list_unknown_options
 
 PROGRAM_PREFIX = "program:"
 """The prefix under which a node offers each program of `[exec]` among its plugins."""
@@ -26,6 +27,8 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         plugins: The plugins, each as "kind:name".
+        references: The tables that hold the options of the plugins. A node's versions must have all these options.
+        versions: Maps "kind:name" of an outside plugin to the version that it must have; see `eligible_nodes`.
         roots: Maps the name of each root to the fingerprint that its folder must have.
         origin: The node that has the task's local files (`Home`). Its folders are accepted whatever their fingerprints.
         spec: The task's spec, from which `sides` derives the separate needs of the source and the sinks.
@@ -35,6 +38,8 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     plugins: frozenset[str] = frozenset()
+    references: Sequence[PluginReference] = ()
+    versions: Mapping[str, str] = {}
     secrets: frozenset[str] = frozenset()
     roots: Mapping[str, str] = {}
     origin: str = ""
@@ -63,6 +68,8 @@ def explain_ineligible_node(
 
     if missing := needs.plugins.difference(info.plugins):
         reasons += [_explain_missing_plugin(name, info) for name in sorted(missing)]
+    if info.outside_options or needs.versions:
+        reasons += _explain_unfit_versions(info, needs)
     if needs.secrets:
         reasons += [
             # A connection is stored as a secret with the name NAME@TENANT.
@@ -94,6 +101,24 @@ def _explain_missing_plugin(name: str, info: NodeInfo) -> str:
     if any(other.startswith(offer + DIGEST_MARK) and not is_sent_offer(other) for other in info.plugins):
         return f"has other code for {function} (restore the file, or adopt it with `collect task apply FILE`)"
     return f"does not allow the function {function}, or cannot read its file"
+
+
+def _explain_unfit_versions(info: NodeInfo, needs: TaskRequirements) -> Iterator[str]:
+    """Yield a reason for each outside plugin of which the node has a version that the task cannot use."""
+    for key in sorted(needs.plugins.intersection(info.plugins)):
+        version = info.plugins[key]
+        description = f"has version {version} of the {key.replace(':', ' ')}"
+
+        unknown = set[str]()
+        if (known := info.outside_options.get(key)) is not None:
+            for reference in needs.references:
+                if reference.key == key:
+                    unknown.update(list_unknown_options(reference, known))
+
+        if unknown:
+            yield f"{description}, which has no option {' or '.join(sorted(unknown))}"
+        elif needs.versions.get(key, version) != version:
+            yield f"{description}, but the run uses {needs.versions[key]}"
 
 
 def explain_missing_roots(
@@ -142,6 +167,23 @@ def find_secret_names(values: list[Any]) -> frozenset[str]:
                 names.add(value["secret"])
             pending += value.values()
     return frozenset(names)
+
+
+class NodeInfoTable(dict[NodeId, NodeInfo]):
+    """What each node has last said that it offers. Change it only with `table[node] = info`.
+
+    Attributes:
+        outside_plugins: The plugins, as "kind:name", of which any node has said that they are not part of collect-node.
+
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.outside_plugins: set[str] = set()
+
+    def __setitem__(self, node: NodeId, info: NodeInfo) -> None:
+        super().__setitem__(node, info)
+        self.outside_plugins.update(info.outside_options)
 
 
 def hash_node_info(info: NodeInfo) -> bytes:

@@ -1,9 +1,13 @@
 """Lists the nodes that can run a task or its sinks, and explains why the others cannot.
 
 The rules for one node are in `eligibility`. Load plays no part here; see `balancing`.
+
+Two versions of an outside plugin may read or write rows differently, so one version should serve a whole run. A run is
+pinned to the versions with which its first job begins, which are the newest that can run the task. If such a version
+leaves the mesh, the run continues with the newest that is left, and the worker that runs it adds a warning.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -13,10 +17,12 @@ from gossip.identity import NodeId
 from node.core.protocol.jobs import NO_SINK_NODE
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.fault_hosts import find_remote_sink
+from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides, remove_placement
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
+from plugins.versions import rank_version
 from sharding.placement import choose_node
 
 SelectNodes = Callable[[list[NodeId]], list[NodeId]]
@@ -93,7 +99,53 @@ class EligibleNodes:
         """List the nodes that can run the failed part: the job, or its remote sink. The failed node counts too."""
         assert task.run is not None
         sink = find_remote_sink(fault, task.run.effective.spec, shard.sink_nodes)
-        return self.list_eligible_nodes(task.needs) if sink is None else self.list_sink_nodes(task.needs)[sink]
+        needs = self.choose_run_versions(task)
+        return self.list_eligible_nodes(needs) if sink is None else self.list_sink_nodes(needs)[sink]
+
+    # ---- versions of outside plugins
+
+    def list_outside_plugin_nodes(self, needs: TaskRequirements) -> list[NodeId]:
+        """List the live nodes that have any of the outside plugins of a task."""
+        live = self._scheduler.ownership.get_live_nodes()
+        having = (node for node, info in self._node_info.items() if needs.plugins.intersection(info.outside_options))
+        return sorted(node for node in having if node in live)
+
+    def choose_run_versions(self, task: LiveTask) -> TaskRequirements:
+        """Return the needs of a task's next job, with the versions that its open run, or else a new one, uses now."""
+        return self.choose_versions(task.needs, task.run.plugin_versions if task.run else {})
+
+    def choose_versions(self, needs: TaskRequirements, pinned: Mapping[str, str]) -> TaskRequirements:
+        """Return the needs with one version of each outside plugin: the pinned one if possible, else the newest.
+
+        Only versions for which a node is eligible count, so the choice never keeps a task from running.
+        """
+        keys = self._node_info.outside_plugins.intersection(needs.plugins)
+        # The pinned versions go first, so that the newest version of another plugin cannot rule out their nodes.
+        choices = [(key, pinned[key]) for key in sorted(keys) if key in pinned]
+        for key in sorted(keys):
+            offered = {info.plugins[key] for info in self._node_info.values() if key in info.plugins}
+            choices += [(key, version) for version in sorted(offered, key=rank_version, reverse=True)]
+
+        for key, version in choices:
+            if key not in needs.versions:
+                narrowed = msgspec.structs.replace(needs, versions={**needs.versions, key: version})
+                if self.list_eligible_nodes(narrowed):
+                    needs = narrowed
+        return needs
+
+    def pin_node_versions(self, task: LiveTask, run: LiveRun, node: NodeId) -> None:
+        """Pin a run that has no versions yet to those of a node that is already running one of its jobs.
+
+        That job was leased in a `BulkGroup`, or by a steward that could not record its versions.
+        """
+        info = self._node_info.get(node)
+        if info is not None and self._node_info.outside_plugins and not run.plugin_versions:
+            run.pin_versions(self.choose_versions(task.needs, info.plugins).versions)
+
+    def has_run_versions(self, task: LiveTask, node: NodeId) -> bool:
+        """Check whether a node has the versions of the outside plugins that the task's run uses now."""
+        needs = self.choose_run_versions(task)
+        return not needs.versions or node in self.list_eligible_nodes(needs)
 
     # ---- explanations
 

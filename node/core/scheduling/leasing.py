@@ -199,11 +199,13 @@ class Leasing:
             group.needs = self._derive_next_needs(group)
         elif group.needs is None:
             group.needs = derive_requirements(group.spec, submission.roots, submission.origin)
-        eligible = self._eligibility.list_matching_nodes(group.needs)
+        needs = self._eligibility.choose_versions(group.needs, {})
+        eligible = self._eligibility.list_matching_nodes(needs)
         is_split = not eligible
         if is_split:  # no node can run a whole job, and each task may need other nodes for its sides
             group.needs = self._derive_next_needs(group)
-            eligible = self._eligibility.list_eligible_nodes(group.needs)
+            needs = self._eligibility.choose_versions(group.needs, {})
+            eligible = self._eligibility.list_eligible_nodes(needs)
         self._record_eligible_nodes(group, eligible)
 
         node = self._balancer.pick_bulk_node(group, eligible)
@@ -214,7 +216,7 @@ class Leasing:
         count = self._limit_lease(group, room)
         indices = group.lease_tasks(count, BulkLease(node, self._scheduler.now, self._scheduler.wall_ms))
         jobs = self._build_bulk_jobs(group, indices)
-        self._send_jobs(node, [self._route_job(job, group.needs, node) for job in jobs] if is_split else jobs)
+        self._send_jobs(node, [self._route_job(job, needs, node) for job in jobs] if is_split else jobs)
         self._balancer.spend_bulk_credit(group, node, len(indices))
         return len(indices)
 
@@ -282,7 +284,7 @@ class Leasing:
 
         if run is None or shard is None or not self._readiness.can_lease(task):
             return 0
-        eligible = self._eligibility.list_eligible_nodes(task.needs)
+        eligible = self._eligibility.list_eligible_nodes(self._eligibility.choose_run_versions(task))
         self._record_eligible_nodes(task, eligible)
         node = self._balancer.pick_node(task, shard, eligible)
         if node is None:
@@ -306,8 +308,11 @@ class Leasing:
         run.maybe_published |= run.phase == "publish"
         shard.rate = None if shard is run.step else task.get_rate_share()
 
+        needs = self._eligibility.choose_run_versions(task)
+        run.pin_versions(needs.versions)
+
         if run.effective.spec.targets is not None:
-            nodes = len(self._eligibility.list_eligible_nodes(task.needs))
+            nodes = len(self._eligibility.list_eligible_nodes(needs))
         else:
             nodes = len(self._scheduler.ownership.get_live_nodes())
         job = build_job(
@@ -319,11 +324,12 @@ class Leasing:
             host=self._scheduler.get_node_name(node),
             is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
             batch=_find_batch_membership(task.submission),
+            plugin_versions=run.plugin_versions,
         )
         if job.past is not None and (regions := self._list_unheard_regions(task)):
             job = msgspec.structs.replace(job, past=msgspec.structs.replace(job.past, unheard_regions=regions))
         select = partial(self._balancer.avoidance.select_nodes, task, shard, side="sink")
-        job = self._route_job(job, task.needs, node, select)
+        job = self._route_job(job, needs, node, select)
         shard.sink_nodes = job.sink_nodes
         self._send_jobs(node, [job])
 

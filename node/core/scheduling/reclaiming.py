@@ -8,6 +8,7 @@ from gossip.member import PeerRotation
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobKey, JobKind
 from node.core.scheduling.balancing import LoadBalancer
+from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.executor import HOLDING_INTERVAL, REPORTS_PER_TURN
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
@@ -30,11 +31,18 @@ class LeaseReclaimer:
     """Revokes the leases of one steward, and keeps them in agreement with the jobs that executors have."""
 
     def __init__(
-        self, scheduler: SchedulerState, *, leasing: Leasing, readiness: RunReadiness, balancer: LoadBalancer
+        self,
+        scheduler: SchedulerState,
+        *,
+        leasing: Leasing,
+        readiness: RunReadiness,
+        eligibility: EligibleNodes,
+        balancer: LoadBalancer,
     ) -> None:
         self._scheduler = scheduler
         self._leasing = leasing
         self._readiness = readiness
+        self._eligibility = eligibility
         self._balancer = balancer
 
         self._heard_from: set[NodeId] = set()
@@ -203,7 +211,10 @@ class LeaseReclaimer:
 
         if shard.node == node and shard.state in LEASED_STATES and not task.desired.paused:
             return True
-        if shard.state == "pending" and shard.retry_at <= self._scheduler.now and self._readiness.can_lease(task):
+
+        self._eligibility.pin_node_versions(task, run, node)
+        is_waiting = shard.state == "pending" and shard.retry_at <= self._scheduler.now
+        if is_waiting and self._readiness.can_lease(task) and self._eligibility.has_run_versions(task, node):
             self._leasing.lease_shard(task, run, shard, node)
             return True
         return False

@@ -202,6 +202,8 @@ class ResultRecorder:
         if report.attempt < shard.attempt and (report.state == "failed" or get_local_fault(report)):
             return  # a repeated report of an attempt that is already counted
 
+        self._eligibility.pin_node_versions(live_task, run, sender)
+
         stream_plans = report.stream_plans if report.state == "planned" else ()
         if report.state in ("failed", "planned"):
             report = name_hosts(report, partial(self._find_host, run, shard, sender))

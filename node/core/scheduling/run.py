@@ -1,6 +1,6 @@
 """A run in the memory of its steward. The next steward rebuilds it from the facts in the ledger."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -71,6 +71,8 @@ class LiveRun:
     host_failures: tuple[model.HostFailure, ...] = ()
     """The hosts on which jobs of the task have failed, oldest first."""
     takeovers: tuple[model.Takeover, ...] = ()
+    plugin_versions: dict[str, str] = field(default_factory=dict)
+    """The version of each outside plugin with which the run began, by "kind:name"."""
     has_begun: bool = False
     """Whether this steward or an earlier one may have leased a job of the run."""
     streams: dict[str, model.StreamProfile] = field(default_factory=dict)
@@ -125,6 +127,7 @@ class LiveRun:
             self.crashes = fact.crashes
             self.host_failures = fact.host_failures
             self.takeovers = fact.takeovers
+            self.plugin_versions = fact.plugin_versions
             self.load_ms = fact.load_ms or fact.started_ms
             self.upstream = fact.upstream
 
@@ -152,6 +155,12 @@ class LiveRun:
         moves = {(known.node, known.former) for known in recent if not known.is_steward}
         if takeover.is_steward or (takeover.node, takeover.former) not in moves:
             self.takeovers = (*self.takeovers, takeover)[-MAX_TAKEOVERS:]
+            self.facts_dirty = True
+
+    def pin_versions(self, versions: Mapping[str, str]) -> None:
+        """Record the versions of outside plugins that a job of the run uses, unless an earlier job has set them."""
+        if versions.keys() - self.plugin_versions.keys():
+            self.plugin_versions = {**versions, **self.plugin_versions}
             self.facts_dirty = True
 
     def begin_steps(self, loaded: model.FinishedLoad) -> None:
@@ -311,20 +320,21 @@ class LiveRun:
         self.reported_fields = model.merge_fields(self.reported_fields, new)
         return new
 
-    def can_cancel(self, now: float, *, is_in_task_batch: bool) -> bool:
+    def can_cancel(self, now: float, *, awaits_reports: bool) -> bool:
         """Check whether a cancelled run can end as cancelled now. The first call sets `cancelled_since`.
 
         A run that may have been published cannot, because the next run would collect its records again. So the steward
         waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT` seconds.
 
-        A task in a task batch waits for the last report of each job. So the task batch counts the rows of a commit that
-        was under way, and does not finish before it.
+        With `awaits_reports`, the run also waits for the last report of each job. A task batch needs that to count the
+        rows of a commit that was under way. An outside plugin needs it because a blocking call cannot be interrupted,
+        and must be over before a retry repeats it.
         """
         if self.cancelled_since is None:
             self.cancelled_since = now
 
         leased = self.list_leased_shards()
-        if is_in_task_batch and (leased or self.published_plan is not None):
+        if awaits_reports and (leased or self.published_plan is not None):
             return False
         if any(map(self.is_stream_publish, leased)):
             return False
@@ -370,6 +380,7 @@ class LiveRun:
             fault=self.find_fault() if error else None,
             host_failures=self.host_failures,
             takeovers=self.takeovers,
+            plugin_versions=self.plugin_versions,
         )
 
     def _find_error_code(self) -> str:

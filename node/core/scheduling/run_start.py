@@ -389,6 +389,8 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     run.ranges = list(fact.ranges)
     run.generation = fact.generation
     run.load_ms = fact.load_ms or fact.started_ms
+    if fact.totals.written:  # otherwise no rows can be mixed, and a newer version may be what mends the failure
+        run.plugin_versions = fact.plugin_versions
 
     plan = merge.pick_plan(before)
     if plan and not run.solo:

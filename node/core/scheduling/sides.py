@@ -2,7 +2,8 @@
 
 A node that can run all sides runs the whole job. If there is none, the job runs on a node for the source, and
 `Job.sink_nodes` names the nodes that run its sinks. Each side needs the classes of all plugins of the other, because
-they decide how a run is planned, but only its own secrets, connections, programs and folders.
+they decide how a run is planned, but only its own secrets, connections, programs and folders. Likewise, only the
+plugins that it runs itself must have the run's versions.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -43,24 +44,31 @@ def derive_sides(
     if (spec := needs.spec) is None or spec.targets:
         return [needs]
 
-    def derive_side(table: PluginTable, uses: Sequence[PluginUse], **parts: object) -> TaskRequirements:
+    def derive_side(
+        table: PluginTable, uses: Sequence[PluginUse], versions: Mapping[str, str], **parts: object
+    ) -> TaskRequirements:
         placement = get_placement(spec, table)
         side = derive_requirements(replace(spec, **parts, placement=placement), {}, needs.origin)
         names = {name for use in uses for name in (needs.roots if use.roots is None else use.roots)}
         roots = {name: choose_folder(name, needs, placement, nodes) for name in names}
-        return replace(side, roots=roots, spec=None, has_placed_sides=False)
+        return replace(
+            side, references=needs.references, versions=versions, roots=roots, spec=None, has_placed_sides=False
+        )
 
+    sink_versions = {key: version for key, version in needs.versions.items() if key.startswith("sink:")}
     uses = [inspect("sink", table) for table in spec.sink]
     bare = {"plugin": spec.source["plugin"]}
     sinks = [
-        derive_side(table, [use], source=bare, sink=[table], transform=[], streams={})
+        derive_side(table, [use], sink_versions, source=bare, sink=[table], transform=[], streams={})
         for table, use in zip(spec.sink, uses, strict=True)
     ]
     # These are the needs of the job that runs the task's `[[steps]]`. It runs on one node, and reads no source.
     if needs.steps is not None:
         return [_derive_step_side(needs.steps, sinks, uses, has_sql=any(step.sql for step in spec.steps))]
     reading = [inspect("source", spec.source), *(inspect("transform", table) for table in list_all_transforms(spec))]
-    return [derive_side(spec.source, reading, sink=[{"plugin": table["plugin"]} for table in spec.sink]), *sinks]
+    versions = {key: version for key, version in needs.versions.items() if key not in sink_versions}
+    bare_sinks = [{"plugin": table["plugin"]} for table in spec.sink]
+    return [derive_side(spec.source, reading, versions, sink=bare_sinks), *sinks]
 
 
 def _derive_step_side(

@@ -13,8 +13,8 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
-from node.core.protocol.messages import NodeInfo
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
+from node.core.scheduling.eligibility import NodeInfoTable
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
 from sharding.ids import TaskId, format_task_ids
@@ -77,7 +77,7 @@ class SchedulerState:
         self.is_region_empty = is_region_empty
         self.owned_slots = owned_slots
         self.catch_up = CatchUpTracker(replicator.synced)
-        self.node_info: dict[NodeId, NodeInfo] = {}
+        self.node_info = NodeInfoTable()
         self.now = 0.0
         self.wall_ms = 0
 

@@ -121,7 +121,11 @@ class Steward:
             outages=self.outages,
         )
         self.reclaimer = LeaseReclaimer(
-            scheduler, leasing=self.leasing, readiness=self.readiness, balancer=self.balancer
+            scheduler,
+            leasing=self.leasing,
+            readiness=self.readiness,
+            eligibility=self.eligibility,
+            balancer=self.balancer,
         )
         self.results = ResultRecorder(scheduler, self.eligibility, self.balancer.avoidance, self.outages)
         self.handovers = Handovers(scheduler, self.reclaimer, self.results)
@@ -745,7 +749,8 @@ class Steward:
     def _end_run_if_cancelled(self, task: LiveTask, run: LiveRun) -> bool:
         if not task.is_cancelled(run.request):
             return False
-        can_end = run.can_cancel(self.scheduler.now, is_in_task_batch=bool(task.submission.batch))
+        uses_outside_plugin = not self.scheduler.node_info.outside_plugins.isdisjoint(task.needs.plugins)
+        can_end = run.can_cancel(self.scheduler.now, awaits_reports=bool(task.submission.batch) or uses_outside_plugin)
         if run.phase != "publish":
             self.reclaimer.revoke_leases(task, drain=False, keep_publishing=True)
         if not can_end:

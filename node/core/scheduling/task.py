@@ -31,6 +31,7 @@ from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute
 from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.functions import list_function_offers
+from node.spec.outside_plugins import list_plugin_references
 from node.spec.schedule import (
     compute_start_delay,
     find_next_instant,
@@ -720,6 +721,7 @@ def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> T
     tables = [spec.source, *list_stream_options(spec), *spec.sink, *transforms]
     return TaskRequirements(
         plugins=frozenset(plugins),
+        references=list_plugin_references(spec),
         secrets=find_secret_names(tables).union(list_connection_keys(spec)),
         roots=roots,
         origin=origin,
@@ -750,7 +752,8 @@ def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: s
     needs = derive_requirements(replace(spec, targets=None), roots, origin)
     listing = derive_requirements(build_list_spec(spec), {}, origin) if spec.targets and spec.targets.source else needs
     secrets = frozenset(name for name in needs.secrets | listing.secrets if MARK not in name)
-    return replace(needs, plugins=needs.plugins | listing.plugins, secrets=secrets, spec=spec)
+    plugins = needs.plugins | listing.plugins
+    return replace(needs, plugins=plugins, references=list_plugin_references(spec), secrets=secrets, spec=spec)
 
 
 def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:

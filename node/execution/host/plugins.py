@@ -318,6 +318,7 @@ class JobPlugins:
         """Return the class of the source, and the context to initialize it with."""
         plugin_class = self.info.source_class
         table = self.info.spec.source
+        self._check_version("source", table)
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, self.budget, self.source_access)
         if "function" in self.info.spec.source:
             context = msgspec.structs.replace(context, hides_values=hides_values(self.info.task_spec))
@@ -483,6 +484,7 @@ class JobPlugins:
 
     def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
         plugin_class = self.info.registry.get_sink(str(table["plugin"]))
+        self._check_version("sink", table)
         context = self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
         sinks = self.info.spec.sink
         if table in sinks[1:]:  # the context has the zones of the first sink
@@ -493,6 +495,7 @@ class JobPlugins:
         """Create the transform with this index. `stream`: the table of a change stream that it is for."""
         table = self.info.spec.transform[index]
         plugin_class = self.info.registry.get_transform(str(table["plugin"]))
+        self._check_version("transform", table)
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
 
@@ -520,6 +523,24 @@ class JobPlugins:
             transform.confine_state(self.disposable_state)
         await transform.initialize(context)
         return transform
+
+    def _check_version(self, kind: str, table: Mapping[str, Any]) -> None:
+        """Warn if this process has another version of an outside plugin than the one with which the run began.
+
+        That happens if the first version has left the mesh, or if a package was upgraded under a running node.
+        """
+        name = table["plugin"]
+        first = self.info.job.plugin_versions.get(f"{kind}:{name}")
+        if first is None:
+            return
+
+        version = self.info.registry.get_version(kind, name)
+        if version != first:
+            self.notices.warn(
+                f"the run began with version {first} of the {kind} {name} and continued with version {version}; "
+                "restart each node on which you have upgraded it, and if the versions treat rows differently, "
+                f"{self.info.suggest_rerun(all_targets=True)}"
+            )
 
     def can_discard_transforms(self) -> bool:
         """Check whether the transforms can run in an attempt that is discarded, without affecting a later one.
