@@ -208,6 +208,7 @@ class LocalNode(abc.ABC):
             count_refused=self._count_refused,
             notices=self._list_notices,
             run_in_worker=runner.run_in_worker,
+            list_blocks=runner.list_blocks,
             plugin_counts=runner.get_plugin_counts,
             measure_cpu_seconds=runner.measure_cpu_seconds,
             memory=runner.memory,

@@ -118,6 +118,8 @@ class ServiceHost:
     memory: MemoryLimits
     run_in_worker: Callable[[Job, float], Awaitable[JobReport]]
     """Runs a job that belongs to no run, with a time limit in seconds, and returns its last report."""
+    list_blocks: Callable[[str], list[str]]
+    """Takes the id of a task, and says where outside plugins have blocked its jobs on this node."""
     quotas: Quotas = dataclasses.field(default_factory=Quotas)
     task_logs: TaskLogs = dataclasses.field(default_factory=TaskLogs)
     hints: list[Concern] = dataclasses.field(default_factory=list)

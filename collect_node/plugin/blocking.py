@@ -15,6 +15,7 @@ import contextlib
 import contextvars
 import functools
 import inspect
+import itertools
 import queue
 import threading
 import weakref
@@ -35,12 +36,14 @@ _THREAD = "_blocking_thread"
 """The attribute in which an instance of a plugin keeps its thread."""
 _END: Any = object()
 _declared_names: set[str] = set()
+_call_numbers = itertools.count()
 
 
 class BlockingCall:
     """One call of a plain method, which the event loop has handed to the thread of a plugin.
 
     Attributes:
+        number: A serial number, which no other call in this process has.
         plugin_class: The class of the plugin.
         method: The name of the method.
         variables: The context variables of the caller, which the call sees too.
@@ -49,6 +52,7 @@ class BlockingCall:
     """
 
     def __init__(self, plugin_class: type, method: str, function: Callable[[], Any], thread: "_PluginThread") -> None:
+        self.number = next(_call_numbers)
         self.plugin_class = plugin_class
         self.method = method
         self.variables = contextvars.copy_context()

@@ -68,7 +68,8 @@ class PageSource(Source[DatabaseOptions]):
         self.database.execute("SELECT 1")
 
     def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        return list(super().plan(request))  # it calls `check_connection` from the event loop
+        # It calls `check_connection` from the event loop.
+        return super().plan(request)  # type: ignore[return-value]  # a plain method gets the result
 
     def collect(self, context: CollectContext) -> Iterator[Batch]:
         position = context.resume

@@ -147,6 +147,7 @@ async def open_host(
                 count_refused=lambda: 0,
                 notices=tuple,
                 run_in_worker=cast(Any, None),  # a harness runs no plugins
+                list_blocks=lambda _: [],
                 plugin_counts=dict,
                 measure_cpu_seconds=float,
                 memory=MemoryLimits(),

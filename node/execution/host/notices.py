@@ -1,6 +1,7 @@
 """What a job tells its user: warnings, changed values, alerts and log lines, without secrets or hidden values."""
 
 import functools
+import threading
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,6 +26,8 @@ MAX_NOTICE_LENGTH = 300
 WAIT_EVENT = "a list waits for its server"
 """Logged when a list of targets waits for its server. A command prints the first `text`, to explain the pause."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
+_pending_lock = threading.RLock()
+"""Guards `JobNotices.pending`, to which the plain methods of a plugin add from their thread."""
 
 
 class JobNotices:
@@ -56,19 +59,19 @@ class JobNotices:
     def warn(self, text: str) -> None:
         masked = self._mask_notice(text)
         notices = {masked: text.notice.mask(self.mask_text)} if isinstance(text, NoticeText) else {}
-        self.pending.add_notices(JobCounts(warnings=(masked,), notices=notices))
+        self._add_pending(JobCounts(warnings=(masked,), notices=notices))
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
         table = self._info.stream_name
         masked = self._mask_notice(f"{table}.{field}: {reason}" if table else f"{field}: {reason}")
         notices = {masked: Notice(ARRAY_BOUNDS, table, field).mask(self.mask_text)} if reason == LOST_BOUNDS else {}
-        self.pending.add_notices(JobCounts(changed={masked: (count, "", False)}, notices=notices))
+        self._add_pending(JobCounts(changed={masked: (count, "", False)}, notices=notices))
 
     def report_schema_change(self, text: str) -> None:
         notice = read_schema_change(text).mask(self.mask_text)
         masked = self._mask_notice(f"{self._info.stream_name}: {text}" if self._info.stream_name else text)
-        self.pending.add_notices(JobCounts(schema_changes=(masked,), notices={masked: notice}))
+        self._add_pending(JobCounts(schema_changes=(masked,), notices={masked: notice}))
 
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
         """Add to the run's notes which fields have no column in a sink (`missing`), and which have one (`present`).
@@ -108,14 +111,14 @@ class JobNotices:
         """
         if parts:
             masked = list(map(self._mask_notice, parts))
-            self.pending.fields = merge_fields(self.pending.fields, {self._info.stream_name + suffix: masked})
+            self._add_pending(JobCounts(fields={self._info.stream_name + suffix: masked}))
 
     def add_plugin_note(self, text: str) -> None:
         self.add_note(CHOICES, [text])
 
     def add_task_note(self, text: str) -> None:
         """Add a note that names no stream, so that it is shown once however many streams have it."""
-        self.pending.fields = merge_fields(self.pending.fields, {CHOICES: [self._mask_notice(text)]})
+        self._add_pending(JobCounts(fields={CHOICES: [self._mask_notice(text)]}))
 
     def report_writes(self, report: WriteReport) -> None:
         since_ms = int(report.waits_since * 1000)
@@ -128,15 +131,21 @@ class JobNotices:
     def add_notices(self, index: int, remote: JobCounts) -> None:
         if remote.writes:
             self._writes[index] = remote.writes
-        self.pending.add_notices(remote)
-        self.pending.fields = merge_fields(self.pending.fields, remote.fields)
+        self._add_pending(remote)
+
+    def _add_pending(self, notices: JobCounts) -> None:
+        with _pending_lock:
+            self.pending.add_notices(notices)
+            if notices.fields:
+                self.pending.fields = merge_fields(self.pending.fields, notices.fields)
 
     def take_notices(self) -> JobCounts | None:
         """Return the notices since the last call, if there are any."""
         if not (self.pending.changed or self.pending.schema_changes or self.pending.warnings or self.pending.fields):
             return None
-        notices = self.pending
-        self.pending = JobCounts()
+        with _pending_lock:
+            notices = self.pending
+            self.pending = JobCounts()
         return notices
 
     async def raise_alert(

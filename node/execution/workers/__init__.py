@@ -4,6 +4,7 @@
     worker_pool        assigns jobs to worker processes, and shares the workers between tenants
     worker_process     the node's end of one worker process
     watchdog           when a worker must be killed for a hang or its memory, and which tasks then run alone
+    blocked_code       finds the line at which an outside plugin blocks, from within its worker
     crashed_targets    finds the target whose input crashes a worker
     spawning           starts the process of a worker
     worker             the main program of a worker process

@@ -21,6 +21,7 @@ import msgspec
 from collect_node.plugin import Retryable
 from collect_node.plugin.remedies import wording
 from collect_node.schema.access import TenantPolicy
+from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
@@ -35,11 +36,12 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS
-from node.execution.workers.watchdog import MemoryLimits
+from node.execution.workers.watchdog import MemoryLimits, MemoryScope, Scopes
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
-from plugins.registry import PluginRegistry
+from node.spec.outside_plugins import list_plugin_references
+from plugins.registry import PluginRegistry, is_built_in
 from plugins.shared.network.net import NetworkRules
 
 INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
@@ -222,6 +224,13 @@ class Runner:
     def list_worker_pids(self) -> list[int]:
         return [worker.pid for worker in self._pool.list_live_workers()]
 
+    def list_blocks(self, task: str) -> list[str]:
+        """Say where outside plugins have blocked the workers that are running the jobs of a task, given by its id."""
+        blocks = set[str]()
+        for worker in self._pool.list_live_workers():
+            blocks.update(text for key, text in worker.blocked_jobs.items() if key.task == task and worker.has_job(key))
+        return sorted(blocks)
+
     async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
         """Run a job of one of the `UNLEASED_KINDS`, and return its report to the caller instead of to `on_report`.
 
@@ -233,7 +242,7 @@ class Runner:
             self._pool.submit_job(
                 self._attach_tenant_policy(job),
                 timeout=seconds,
-                scopes=self.memory.find_scopes(job, decode_job_spec(job.spec)),
+                scopes=self._find_scopes(job, decode_job_spec(job.spec)),
             )
             async with asyncio.timeout(2 * seconds):
                 return await reports.get()
@@ -269,6 +278,16 @@ class Runner:
         policy = self._policy_of(job.tenant)
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
+    def _find_scopes(self, job: Job, spec: TaskSpec) -> Scopes:
+        """Return the memory limits and the outside plugins of a job. Only jobs that agree in both share a worker."""
+        outside = set()
+        for reference in list_plugin_references(spec):
+            plugin = self._registry.find_plugin(reference.kind, reference.name)
+            if plugin is not None and not is_built_in(plugin):
+                outside.add(MemoryScope("plugin", reference.key))
+        limits = self.memory.find_scopes(job, spec) if self.memory.limits else ()
+        return (*limits, *sorted(outside))
+
     def _find_job_entry(self, key: JobKey) -> _JobEntry | None:
         """Return the entry of a job, or None if it is unknown. For a job in a bundle, it is created on first use."""
         for bundle_entry in self._bundles.values():
@@ -284,11 +303,11 @@ class Runner:
         try:
             job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
             info = read_job_info(job, self._registry)
-            scopes = self.memory.find_scopes(job, info.spec) if self.memory.limits else ()
+            scopes = self._find_scopes(job, info.task_spec)
             entry.pooled = True
             self._pool.submit_job(job, timeout=_compute_hard_timeout(info), scopes=scopes)
             if info.spec.is_recurring:
-                self._pool.keep_warm_worker(job.tenant)
+                self._pool.keep_warm_worker(job.tenant, scopes)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(entry.job, error))
 
@@ -306,7 +325,7 @@ class Runner:
             return
 
         info = read_job_info(self._attach_tenant_policy(bundle.first), self._registry)
-        scopes = self.memory.find_scopes(info.job, info.spec)
+        scopes = self._find_scopes(info.job, info.task_spec)
         timeout = _compute_hard_timeout(info)
 
         # Even out the load of the workers, because each job may need much CPU time. Jobs that run together

@@ -5,6 +5,9 @@ thread, does not interrupt the heartbeat, however long it takes. Code that block
 code that holds the interpreter lock, such as a regular expression that backtracks. The Python functions of users run in
 threads, so the heartbeat names their calls in progress, and each call has a time limit.
 
+The plain methods of an outside plugin run in threads too, and have no time limit. But a thread cannot be interrupted.
+So if its job is stopped or times out, the call is *overdue*, and only the end of the worker ends it for certain.
+
 Wall time cannot tell a hang from a host that was suspended or is overloaded. The watchdog therefore counts only the
 time that the node has observed itself, and while a worker is silent it counts the CPU time that the worker was given.
 
@@ -14,7 +17,7 @@ to it. An innocent task passes its probation and shares workers again. The perio
 so it eventually exceeds the time that a faulty task needs to bring its worker down.
 
 Memory. Only a process can be measured and killed. So a job under a memory limit shares its worker only
-with jobs under the same limits.
+with jobs under the same limits. A job that uses outside plugins is kept apart in the same way.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -63,7 +66,7 @@ INCIDENT_TTL = 3600.0
 BYTES_PER_WORKER = 512 << 20
 """A memory limit allows one worker per this many bytes. With more, the interpreters alone would use it up."""
 
-ScopeKind = Literal["node", "tenant", "task", "target"]
+ScopeKind = Literal["node", "tenant", "task", "target", "plugin"]
 
 
 class KillReason(NamedTuple):
@@ -73,10 +76,28 @@ class KillReason(NamedTuple):
     "stop"           a job that had to stop; the other jobs can simply start again
     "host"           the host, which is frozen or cannot start workers
     "memory"         several workers, which have exceeded a memory limit together
+
+    `late_job` is the job of the `OverdueCall` for which the worker was killed, if there is one.
     """
 
     reason: str
     fault: Literal["crash", "hang", "stop", "host", "memory"]
+    late_job: JobKey | None = None
+
+
+class OverdueCall(NamedTuple):
+    """A call of a plugin's plain method that goes on in its thread, although its job has given up on it.
+
+    Attributes:
+        number: Identifies the call within its worker.
+        job: The job that has made the call, if it is known.
+        description: Names the plugin, the method and the line, as in "the sink acme did not return from write".
+
+    """
+
+    number: int
+    job: JobKey | None
+    description: str
 
 
 @dataclass(slots=True)
@@ -101,6 +122,8 @@ class Watchdog:
         self._committing: Collection[JobKey] = ()
         self._time_left: dict[JobKey, float] = {}
         self._call_seconds: dict[int, float] = {}
+        self._overdue_calls: Sequence[OverdueCall] = ()
+        self._overdue_seconds: dict[int, float] = {}
         self.stops: dict[JobKey, _StopRequest] = {}
         """The jobs that were told to stop and have not ended."""
 
@@ -117,17 +140,22 @@ class Watchdog:
     def is_strained(self) -> bool:
         return self._strain > 0
 
-    def record_heartbeat(self, committing: Collection[JobKey], calls: Iterable[int]) -> None:
+    def record_heartbeat(
+        self, committing: Collection[JobKey], calls: Iterable[int], overdue: Sequence[OverdueCall] = ()
+    ) -> None:
         """Record a heartbeat of the worker.
 
         Args:
             committing: The jobs that must stop, but are still saving their work.
             calls: The serial numbers of the calls of Python functions that are in progress.
+            overdue: The calls of plain methods that have outlasted a stop or a timeout.
 
         """
         self._silent = self._spinning = self._blocked = 0.0
         self._committing = committing
         self._call_seconds = {call: self._call_seconds.get(call, 0.0) for call in calls}
+        self._overdue_calls = overdue
+        self._overdue_seconds = {call.number: self._overdue_seconds.get(call.number, 0.0) for call in overdue}
 
     def limit_job(self, key: JobKey, seconds: float) -> None:
         """Treat it as a hang if the job has not ended after this time."""
@@ -172,6 +200,8 @@ class Watchdog:
                 stop.ignored += elapsed
         for call in self._call_seconds:
             self._call_seconds[call] += elapsed
+        for number in self._overdue_seconds:
+            self._overdue_seconds[number] += elapsed
         return self._find_kill_reason()
 
     def _find_kill_reason(self) -> KillReason | None:
@@ -183,9 +213,18 @@ class Watchdog:
             return KillReason(f"it hung: it was blocked for {HANG_BLOCKED:g} s", "hang")
         if self._frozen >= MAX_FROZEN:
             return KillReason(f"it was frozen for {MAX_FROZEN:g} s", "host")
-        if any(left <= 0 for left in self._time_left.values()):
+
+        past_limit = [key for key, left in self._time_left.items() if left <= 0]
+        unstopped = [
+            key for key, stop in self.stops.items() if stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE
+        ]
+        # An overdue call goes first, because it tells which job is at fault, and why.
+        for call in self._overdue_calls:
+            if self._overdue_seconds[call.number] >= STOP_GRACE or call.job in past_limit or call.job in unstopped:
+                return KillReason(f"{call.description} after a stop or a timeout", "stop", call.job)
+        if past_limit:
             return KillReason("it hung: a job did not end at its time limit", "hang")
-        if any(stop.ignored >= STOP_GRACE or stop.waited >= COMMIT_GRACE for stop in self.stops.values()):
+        if unstopped:
             return KillReason("it ignored a request to stop a job", "stop")
         return None
 
@@ -246,7 +285,10 @@ class Suspects:
 
 
 class MemoryScope(NamedTuple):
-    """The set of jobs that share a memory limit: all jobs of a node, a tenant, a task or a rate key ("target")."""
+    """The set of jobs that share a memory limit: all jobs of a node, a tenant, a task or a rate key ("target").
+
+    The kind "plugin" stands for the jobs that use an outside plugin. They have no limit, but workers of their own.
+    """
 
     kind: ScopeKind
     name: str

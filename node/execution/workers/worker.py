@@ -12,7 +12,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, cast
 
@@ -37,10 +37,12 @@ from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.failures import build_refusal_report
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.small_tasks import LateBundles, LeaseContext
+from node.execution.workers.blocked_code import DirectWriter, PluginMonitor
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
     JobReported,
+    LoopBlocked,
     Message,
     PluginCounted,
     PluginLogged,
@@ -75,7 +77,9 @@ class NodeConnection(asyncio.Protocol):
     def __init__(self) -> None:
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport
+        self._write: Callable[[bytes], None]
         self._host: PluginHost
+        self._monitor: PluginMonitor | None = None
         self._successes = BundleSuccesses(functools.partial(self._send_result, with_counts=True))
         self._bundle_numbers: dict[JobKey, int] = {}
         """The number of the bundle of each job that is still in one."""
@@ -86,7 +90,7 @@ class NodeConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._on_tick()
+        self._write = self._transport.write
 
     def data_received(self, data: bytes) -> None:
         late_bundles = LateBundles()
@@ -138,7 +142,18 @@ class NodeConnection(asyncio.Protocol):
             running_targets=RunningTargets(self._report_target),
             shared={},
         )
+        if setup.outside_plugins:
+            self._watch_plugins(setup.outside_plugins)
         self._send(Ready())
+        self._on_tick()
+
+    def _watch_plugins(self, keys: Iterable[str]) -> None:
+        """Prepare for outside plugins, which may block the event loop, and may log from a thread."""
+        self._write = DirectWriter(self._transport.get_extra_info("socket").dup()).write
+        # They are imported first, because a slow import is no fault. One that does not load fails its jobs.
+        plugins = {key: self._host.registry.find_plugin(*key.split(":", 1)) for key in keys}
+        loaded = {key: plugin for key, plugin in plugins.items() if plugin is not None}
+        self._monitor = PluginMonitor(loaded, lambda description: self._send(LoopBlocked(description)))
 
     def _start_bundled_jobs(self, number: int, bundle: JobBundle) -> None:
         lease = LeaseContext(bundle.first, self._host)
@@ -178,7 +193,7 @@ class NodeConnection(asyncio.Protocol):
         frame = encode_frame(message)
         if with_counts and (counts := self._counters.take_counts()):
             frame = encode_frame(PluginCounted(counts)) + frame
-        self._transport.write(frame)
+        self._write(frame)
 
     async def _report_target(self, key: JobKey, target: str, change: int) -> None:
         self._send(TargetCounted(key, target, change))
@@ -188,14 +203,18 @@ class NodeConnection(asyncio.Protocol):
         self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))
 
     def _send(self, message: Message) -> None:
-        self._transport.write(encode_frame(message))
+        self._write(encode_frame(message))
 
     def _on_tick(self) -> None:
         now = time.monotonic()
         for job_run in list(self._job_runs.values()):
             job_run.on_tick(now)
         committing = [key for key, run in self._job_runs.items() if run.control.committing]
-        self._send(Heartbeat(committing, tuple(running_calls)))
+        overdue = []
+        if self._monitor is not None:
+            self._monitor.record_tick()
+            overdue = self._monitor.list_overdue_calls()
+        self._send(Heartbeat(committing, tuple(running_calls), overdue))
         if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
         asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)

@@ -2,6 +2,7 @@
 
 Invariants: a worker serves one tenant for its whole life, and at most `size` workers have a place, which they need to
 run jobs. Jobs under a limit of `memory` form a group with additional workers of its own, to which the same rules apply.
+So do the jobs that use the same outside plugins, because such a plugin may block the event loop of its worker.
 
 Jobs that run a sink for another node form such a group too, but never wait: each tenant gets at least one worker. Their
 callers already hold a worker, so two nodes could otherwise wait for each other, and draining one would fail its caller.
@@ -133,7 +134,7 @@ class WorkerPool:
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
         self._queues: dict[_QueueKey, _Queue] = {}
-        self._warm_until: dict[str, float] = {}
+        self._warm_until: dict[tuple[str, Scopes], float] = {}
         self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
         """For each drained job: how often in a row it was drained at the same position, that position, and when."""
         self._last_tick: float | None = None
@@ -156,9 +157,9 @@ class WorkerPool:
         """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
         return None if self._queues else self._find_worker(tenant, scopes)
 
-    def keep_warm_worker(self, tenant: str) -> None:
-        """Keep one idle worker, because more jobs of the tenant will come."""
-        self._warm_until[tenant] = _get_loop_time() + KEEP_WARM_SECONDS
+    def keep_warm_worker(self, tenant: str, scopes: Scopes = ()) -> None:
+        """Keep one idle worker, because more jobs of the tenant will come that use the same outside plugins."""
+        self._warm_until[tenant, _select_plugin_scopes(scopes)] = _get_loop_time() + KEEP_WARM_SECONDS
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
@@ -371,13 +372,14 @@ class WorkerPool:
                 live[index].kill(verdict)
 
     def _stop_idle_workers(self, now: float) -> None:
-        warm = {tenant for tenant, until in self._warm_until.items() if now < until}
+        warm = {use for use, until in self._warm_until.items() if now < until}
         for worker in self.list_live_workers():
+            use = worker.tenant, _select_plugin_scopes(worker.scopes)
             if not worker.load and worker.idle_cpu > MAX_IDLE_CPU:
                 worker.kill(KillReason("it kept computing after its last job", "stop"))
-            elif worker.tenant in warm and not (worker.parked or _SERVING in worker.scopes):
+            elif use in warm and not (worker.parked or _SERVING in worker.scopes):
                 # Keep this worker for the next scheduled run. The tenant's other workers may exit.
-                warm.remove(worker.tenant)
+                warm.remove(use)
             elif not worker.load and now - worker.idle_since > IDLE_TIMEOUT:
                 worker.disconnect()
 
@@ -472,6 +474,11 @@ class WorkerPool:
                 cause=verdict.reason,
             )
 
+        if (late := verdict.late_job) is not None:
+            self._owner.log(
+                f"{verdict.reason}, so its worker was ended", task=late.task, task_run=late.run, level="warning"
+            )
+
         # If workers cannot start or lack memory, a failure delays the next attempt and shows the reason.
         fails = blamed or (verdict.fault == "memory" and len(tasks) == 1)
         cannot_start = verdict.fault == "host" and not worker.ready
@@ -485,7 +492,9 @@ class WorkerPool:
             # One crash counts as one failure of the task, so only its first job fails. The others are simply leased
             # again.
             stopped = _build_crash_report(last, verdict.reason)
-            if cannot_start or (fails and not index):
+            # A job that the node has not stopped has given up on its call by itself, at a time limit.
+            has_timed_out = last.key == verdict.late_job and last.key not in worker.watchdog.stops
+            if cannot_start or has_timed_out or (fails and not index):
                 self.on_report(replace(convert_report(stopped, FailedReport), blamed=blamed))
             else:
                 self.on_report(stopped)
@@ -496,6 +505,10 @@ class WorkerPool:
 
 def _get_loop_time() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _select_plugin_scopes(scopes: Scopes) -> Scopes:
+    return tuple(scope for scope in scopes if scope.kind == "plugin")
 
 
 def _can_take_job(worker: Worker, tenant: str, scopes: Scopes, suspect: str) -> bool:

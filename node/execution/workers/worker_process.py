@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
 
+import msgspec
 import psutil
 
 from collect_node.platform.loops import connect_socket
@@ -27,6 +28,7 @@ from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
     JobReported,
+    LoopBlocked,
     Message,
     PluginCounted,
     PluginLogged,
@@ -114,7 +116,8 @@ class Worker(asyncio.Protocol):
 
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport | None = None
-        self._unsent = [encode_frame(owner.setup)]
+        plugins = tuple(scope.name for scope in scopes if scope.kind == "plugin")
+        self._unsent = [encode_frame(msgspec.structs.replace(owner.setup, outside_plugins=plugins))]
         self._disconnected = False
         self._kill_reason: KillReason | None = None
         self._cpu = 0.0
@@ -125,6 +128,8 @@ class Worker(asyncio.Protocol):
         self.jobs: dict[JobKey, ProgressReport] = {}
         self.bundles: dict[int, WorkerBundle] = {}
         """The bundles that the worker runs, by their numbers."""
+        self.blocked_jobs: dict[JobKey, str] = {}
+        """The jobs during which a plugin has blocked the event loop, each with the last `LoopBlocked.description`."""
         self.held_runs: dict[tuple[str, str], float] = {}
         """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
 
@@ -259,8 +264,10 @@ class Worker(asyncio.Protocol):
                 case Ready():
                     self.turn_began = asyncio.get_running_loop().time()
                     self.ready = True
-                case Heartbeat(committing, calls):
-                    self.watchdog.record_heartbeat(committing, calls)
+                case Heartbeat(committing, calls, overdue):
+                    self.watchdog.record_heartbeat(committing, calls, overdue)
+                case LoopBlocked(description):
+                    self._on_loop_blocked(description)
                 case PluginLogged(event, fields):
                     self._owner.log(event, **fields)
                 case WorkerCall():
@@ -269,6 +276,13 @@ class Worker(asyncio.Protocol):
                     self._owner.counters.merge(counts)
                 case TargetCounted(key, target, change):
                     self.running_targets += {(key, target): change}  # that drops a count of zero
+
+    def _on_loop_blocked(self, description: str) -> None:
+        """Tell each task of the worker what holds it up. A plugin that keeps blocking at one line is logged once."""
+        keys = self.list_job_keys()
+        for task, run in {(key.task, key.run) for key in keys if self.blocked_jobs.get(key) != description}:
+            self._owner.log(description, task=task, task_run=run, level="warning")
+        self.blocked_jobs = dict.fromkeys(keys, description)
 
     async def _answer_call(self, request: WorkerCall) -> None:
         if request.name == CheckRunReading.wire_name:

@@ -2,7 +2,7 @@
 
     node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, SetWorkerRate, WorkerReply
     worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, TargetCounted,
-                      WorkerCall
+                      LoopBlocked, WorkerCall
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
@@ -24,6 +24,7 @@ from node.execution.host.plugin_calls import PLUGIN_CALLS
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.jobs.bundle import BundleProgress
+from node.execution.workers.watchdog import OverdueCall
 from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
@@ -40,6 +41,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
         network: The arguments of `NetworkRules`.
         data_keys: The keys with which the files of the secrets are encrypted.
         wording: The phrases in which the node's process words its remedies; see `collect_node.plugin.remedies`.
+        outside_plugins: The outside plugins that all jobs of this worker use, each as "kind:name".
 
     """
 
@@ -53,6 +55,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
     programs: ProgramRules = NO_PROGRAMS
     credentials: dict[str, CredentialsConfig] = {}
     wording: dict[str, str] = {}
+    outside_plugins: tuple[str, ...] = ()
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -65,11 +68,19 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
     Attributes:
         committing: The jobs that must stop, but are still saving their work.
         calls: The serial numbers of the calls of Python functions that are in progress.
+        overdue: The calls of plain methods that have outlasted a stop or a timeout.
 
     """
 
     committing: list[JobKey]
     calls: tuple[int, ...] = ()
+    overdue: list[OverdueCall] = []
+
+
+class LoopBlocked(msgspec.Struct, frozen=True, array_like=True, tag=25):
+    """An outside plugin blocks the worker's event loop. `description` names it and the line. It is not answered."""
+
+    description: str
 
 
 class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
@@ -156,6 +167,7 @@ Message = (
     WorkerSetup
     | Ready
     | Heartbeat
+    | LoopBlocked
     | StartBundle
     | BundleProgress
     | StartJob

@@ -124,6 +124,7 @@ class ResourceStatus:
         yield ResourceUse("node", node, "shards", executor.running_count, executor.concurrency, setting, node)
         yield ResourceUse("node", node, "memory", memory.largest, memory.worker_limit or 0, MEMORY.key, node)
         for scope, limit in memory.limits.items():
+            assert scope.kind != "plugin"  # such a scope has no limit
             yield ResourceUse(scope.kind, scope.name, "memory", memory.used.get(scope, 0), limit, scope.setting, node)
 
     def _list_key_usage(self) -> Iterator[ResourceUse]:

@@ -113,11 +113,13 @@ class Route:
                 if not is_written:
                     await sink.write(batch)
                 is_written = True
-                return await sink.commit(batch.start, Checkpoint(batch.end))
+                await sink.commit(batch.start, Checkpoint(batch.end))
             except (RecordError, RecordsRefused) as refusal:
                 errors = [refusal] if isinstance(refusal, RecordError) else refusal.errors
                 self.refused += [error.record for error in errors]
                 batch.records = [row for row in batch.records if all(row is not error.record for error in errors)]
+            else:
+                return
 
     def read_source(self, _: RowSelection = ALL_ROWS) -> AsyncIterator[Batch]:
         source, context = self._build_plugin(self._source, 0)

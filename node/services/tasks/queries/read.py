@@ -150,10 +150,18 @@ class TaskPlacement(msgspec.Struct):
     running: list[ActiveShard]
     sink_nodes: list[list[NodeId]] = []
     """The nodes that can run each sink."""
+    plugin_nodes: list[NodeId] = []
+    """The live nodes that have one of the task's outside plugins."""
 
 
 class ReadPlacement(TaskCall[TaskPlacement], name="needs"):
     """Only the home region can answer it."""
+
+
+class ReadBlocks(Call[list[str]], name="blocks"):
+    """Any node -> any node: say where outside plugins have blocked your jobs of the task with this id."""
+
+    id: str
 
 
 @dataclass(eq=False, repr=False)
@@ -257,12 +265,19 @@ class TaskReads:
         explanation = explain_task(placement)
         if explanation.state not in TERMINAL:
             explanation.reasons[:0] = self.host.quotas.explain_delays(placement.task.tenant)
+            # A blocked job sends no reports, so only its node knows what holds it up.
+            blocks = await self.host.rpc.call_all(placement.plugin_nodes, ReadBlocks(placement.task.id))
+            explanation.reasons[:0] = sorted({text for texts in blocks.values() for text in texts or ()})
         sites = await add_site_summaries([placement.task], self.host.rpc.call_local)
         if placement.task.sites is not None:
             lines = list_problem_lines(sites)
             explanation.errors += lines
             explanation.reasons += [format_summary(placement.task.sites), *lines]
         return explanation
+
+    @handles
+    async def _answer_blocks(self, call: ReadBlocks) -> list[str]:
+        return self.host.list_blocks(call.id)
 
     @handles
     async def _forward_reading_check(self, call: CheckRunReading) -> bool:
@@ -357,9 +372,10 @@ class TaskReads:
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
         reader = self.store.open_task(call.id)
         eligibility = self.host.core.steward.eligibility
+        needs = eligibility.choose_run_versions(reader.live_task)
         nodes = [
             NodeEligibility(node, self.host.core.scheduler.node_info[node].name, not reasons, reasons)
-            for node, reasons in eligibility.explain_node_eligibility(reader.live_task.needs).items()
+            for node, reasons in eligibility.explain_node_eligibility(needs).items()
         ]
         running = [
             ActiveShard(shard.id, shard.node, shard.state)
@@ -367,7 +383,9 @@ class TaskReads:
             if shard.state in ("leased", "running")
         ]
         sink_nodes = eligibility.list_sink_nodes(reader.live_task.needs)
-        return TaskPlacement(describe_with_streams(reader), nodes, reader.list_errors(), running, sink_nodes)
+        plugin_nodes = eligibility.list_outside_plugin_nodes(needs)
+        task = describe_with_streams(reader)
+        return TaskPlacement(task, nodes, reader.list_errors(), running, sink_nodes, plugin_nodes)
 
 
 def explain_task(placement: TaskPlacement) -> TaskExplanation:
