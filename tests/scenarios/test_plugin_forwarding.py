@@ -1,6 +1,7 @@
 """A plugin that only some nodes have: every node takes its tasks, holds them, and shows where the plugin is."""
 
 import asyncio
+import contextlib
 import json
 import re
 import signal
@@ -16,6 +17,8 @@ from collect_node import AsyncClient
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import Task
 from node.api.auth import TOKEN_FILE
+from node.calls import SubmitTaskFile
+from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, fetch_cluster, wait_for_end, wait_until
 from tests.support.command_line import run_cli
 from tests.support.outside_plugins import install_plugin
@@ -348,3 +351,17 @@ async def test_a_node_that_freezes_in_a_request_creates_no_second_task(tmp_path:
             assert [task.id for task in (await client.list_tasks()).items] == [created.body["id"]]
     finally:
         mesh.destroy_nodes(failed=True)
+
+
+async def test_a_task_from_a_message_queue_is_forwarded(tmp_path: Path) -> None:
+    mesh = Mesh(tmp_path, ("with",))
+    (holder,) = mesh.nodes
+    holder.tree = install_plugin(tmp_path / "site", CODE)
+    async with mesh:
+        with contextlib.closing(RunningNode(tmp_path, "without", join=mesh.token)) as node:
+            await wait_until(lambda: asyncio.to_thread(lambda: len(node.app.host.node_info) == 2), "both are known")
+            await wait_until_ready(node.app)
+            call = SubmitTaskFile(build_task(), "message-1")
+            (task,) = node.run(node.app.host.rpc.call_local(call))
+            assert node.run(node.app.host.rpc.call_local(call)) == [task]
+            assert (await wait_for_end(holder, task)).state == "succeeded"
