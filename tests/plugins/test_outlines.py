@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from collect_node.plugin import SinkTraits
+from collect_node.plugin.capabilities import Comparable, Erasable, Repairable
 from plugins.outlines import build_stand_in, outline_plugin
 from plugins.registry import BASES, Registry
 from plugins.shared.options.decoding import list_option_names
@@ -27,4 +28,6 @@ def test_a_stand_in_has_the_attributes_of_its_plugin(kind: str) -> None:
 def test_a_stand_in_has_the_traits_of_its_sink() -> None:
     sink = Registry.from_entry_points().get_sink("sql")
     stand_in = build_stand_in(BASES["sink"], outline_plugin(sink, BASES["sink"]), ())
-    assert SinkTraits.from_class(stand_in) == SinkTraits.from_class(sink)
+    traits, real = SinkTraits.from_class(stand_in), SinkTraits.from_class(sink)
+    assert msgspec.structs.replace(traits, capabilities=real.capabilities) == real
+    assert all(map(traits.has, (Comparable, Repairable, Erasable)))
