@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Comparable, Erasable, Flushable, Repairable, Sink, Verifiable
+from collect_node.plugin.blocking import is_asynchronous
 from collect_node.plugin.capabilities import Capability
 from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
@@ -35,7 +36,7 @@ FORWARDED_METHODS = {
     name: method
     for contract in (Sink, *FORWARDED_CAPABILITIES)
     for name, method in vars(contract).items()
-    if inspect.isfunction(method) and (inspect.iscoroutinefunction(method) or name == "read_copy")
+    if inspect.isfunction(method) and (is_asynchronous(method) or name == "read_copy")
 }
 """The declarations of the methods that a request may name."""
 _KEPT_TYPES = (bytes, Decimal, dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID)

@@ -61,7 +61,7 @@ async def wait_for_versions(mesh: Mesh) -> None:
     for node in mesh.nodes:
 
         async def knows_all(node: Node = node) -> bool:
-            return all("source:acme" in other.plugins for other in (await fetch_cluster(node)).nodes)
+            return all("acme" in str(other.plugins) for other in (await fetch_cluster(node)).nodes)
 
         await wait_until(knows_all, f"node {node.name} knows the plugins of all nodes")
 
@@ -151,3 +151,36 @@ async def test_an_upgrade_without_a_restart_is_reported(tmp_path: Path) -> None:
         await submit_task(node, build_task("stale"))
         [warning] = (await wait_for_end(node, "stale")).warnings
         assert "restart each node on which you have upgraded it" in warning
+
+
+SINK_CODE = """
+from collect_node.plugin import *
+
+class Options(PluginOptions):
+    log: str
+
+class AcmeSink(AppendSink[Options]):
+    def write(self, batch):
+        with open(self.options.log, "a") as file:
+            file.write("{version}\\n" * len(batch.records))
+"""
+
+
+async def test_small_tasks_and_remote_sinks_use_the_newest_version(tmp_path: Path) -> None:
+    """The node that reads for a remote sink may have another version of it, because it does not run that sink."""
+    mesh = Mesh(tmp_path)
+    for node, version in zip(mesh.nodes, ["1.9", "1.9", "1.10"], strict=True):
+        node.tree = install_plugin(tmp_path / f"site-{node.name}", SINK_CODE.format(version=version), version=version)
+    log = tmp_path / "log"
+    source = {"plugin": "bench", "records": 5}
+    sink = {"plugin": "acme", "log": str(log)}
+    async with mesh:
+        await wait_for_versions(mesh)
+        first = mesh.nodes[0]
+        placed = {"source": source | {"placement": {"nodes": ["a"]}}, "sink": sink}
+        tasks = [await submit_task(first, spec) for spec in [placed, {"source": source, "sink": sink}] * 6]
+        for task in tasks:
+            run = (await wait_for_end(first, task.id)).run
+            assert run is not None
+            assert (run.state, run.warnings) == ("succeeded", [])
+    assert Counter(log.read_text().split()) == {"1.10": 60}
