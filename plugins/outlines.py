@@ -8,6 +8,7 @@ attributes and capabilities. A stand-in has the default methods of its kind. It 
 
 import enum
 import functools
+import inspect
 import types
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -28,9 +29,9 @@ def outline_plugin(plugin: type[Plugin], base: type[Plugin]) -> Outline:
     """Build the outline of a plugin. `base` is `Source`, `Sink` or `Transform`."""
     capabilities = _map_capabilities()
     outline: Outline = {_CAPABILITIES_KEY: [each.__name__ for each in plugin.__mro__ if each in capabilities.values()]}
-    for name, default in _map_defaults(base).items():
-        value = getattr(plugin, name)
-        if value == default:
+    defaults = _map_defaults(base)
+    for name, value in inspect.getmembers(plugin):
+        if name not in defaults or value == defaults[name]:
             continue
         if isinstance(value, set | frozenset):
             outline[name] = sorted(map(str, value))
@@ -73,7 +74,7 @@ def build_stand_in(base: type[Plugin], outline: Mapping[str, Any], option_names:
 
 def _map_defaults(base: type[Plugin]) -> dict[str, Any]:
     """Return the class attributes by which a plugin of this kind declares its behaviour, with their defaults."""
-    attributes = {name: getattr(base, name) for name in dir(base) if not name.startswith("_")}
+    attributes = {name: value for name, value in inspect.getmembers(base) if not name.startswith("_")}
     return {name: value for name, value in attributes.items() if isinstance(value, int | frozenset | tuple | enum.Enum)}
 
 

@@ -83,7 +83,7 @@ LAYERS = {
         "collect_node", "jwt", "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "yaml", "yarl", "zeroconf", "zmq",
-        "cryptography", "redis",
+        "cryptography", "multidict", "redis",
         "aiormq", "pamqp", "pymongo", "asyncssh", "pyarrow",
     ),
 }  # fmt: skip

@@ -96,7 +96,7 @@ class HistoryTransfer:
         )
         return TaskHistory.from_bytes(str(task_id), facts)
 
-    @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,), destroys=False)
+    @post("/v1/imports", role="admin", body=ImportRequest, problems=(422, 503), destroys=False)
     async def import_tasks(self, request: web.Request) -> list[ImportResult]:
         """Create tasks from their histories. The answer says what became of each. An existing task is never changed."""
         body, _ = await read_typed_body(request.clone(client_max_size=2 * MAX_HISTORY), ImportRequest)

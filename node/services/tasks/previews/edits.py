@@ -55,8 +55,8 @@ class TaskEdits:
         self, request: web.Request, task: PathTask, caller: Caller, *, reload: Reload = False
     ) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
-        current = await self.replicas.read_about(task, ReadTask)
         checked = await self.submits.read_replacement(request, caller.tenant)
+        current = await self.replicas.read_about(task, ReadTask)
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
         if (after.name, after.tenant) != (current.name, current.tenant):
