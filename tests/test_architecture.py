@@ -74,7 +74,7 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
-        "apprise", "playwright", "python_socks",
+        "apprise", "playwright", "python_socks", "packaging",
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
         "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore", "psutil",
     ),
