@@ -1,4 +1,4 @@
-"""The public package of collect-node. All but `platform` is documented and stable; the other packages are internal.
+"""The public package of collect-node. All but `platform` and `_plugin` is stable; the other packages are internal.
 
     from collect_node import copy, read           # copy or read data, without a node
     from collect_node import Client, AsyncClient  # submit, run and control tasks on a mesh

@@ -11,9 +11,9 @@ from functools import partial
 import msgspec
 import zmq
 
+from collect_node._plugin.hosts import is_loopback
 from collect_node.client import tokens
 from collect_node.platform.processes import stop_own_process
-from collect_node.plugin.hosts import is_loopback
 from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import LIVE, Member, MemberState

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterable
 
+from collect_node._plugin.faults import REMEDY_SEPARATOR, name_hosts
 from collect_node.grouping import group_by
-from collect_node.plugin.faults import REMEDY_SEPARATOR, name_hosts
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import AvoidedHost, ErrorEntry, Task, explain_reload
 

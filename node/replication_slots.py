@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.changes import SlotSize
 from collect_node.plugin import FollowsLog
-from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import Seconds, StreamSpec, TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node._plugin.options import about
 from collect_node.plugin import (
     AppendSink,
     Batch,
@@ -21,7 +22,6 @@ from collect_node.plugin import (
     SinkContext,
     Source,
 )
-from collect_node.plugin.options import about
 from plugins.capabilities import CommitsGroups, RunCommit
 
 Count = Annotated[int, msgspec.Meta(ge=0)]

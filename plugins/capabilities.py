@@ -12,6 +12,10 @@ from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from collect_node._plugin.capabilities import Capability
+from collect_node._plugin.changes import Alteration
+from collect_node._plugin.copies import CopyContext
+from collect_node._plugin.data import SinkContent
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -25,10 +29,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
 )
-from collect_node.plugin.capabilities import Capability
-from collect_node.plugin.changes import Alteration
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.data import SinkContent
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.row_marks import (
     RowCheck,
@@ -402,7 +402,7 @@ class HasTimeZone(Capability):
 
     @abstractmethod
     async def read_time_zone(self) -> str:
-        """Return the zone that the server gives its clients; see `collect_node.plugin.time_zones`."""
+        """Return the zone that the server gives its clients; see `collect_node._plugin.time_zones`."""
 
 
 class OpensAtPosition(Capability):

@@ -15,8 +15,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.capabilities import Capability
 from collect_node.plugin import Plugin, PluginOptions
-from collect_node.plugin.capabilities import Capability
 
 Outline = dict[str, Any]
 """The class attributes that differ from their defaults, as plain values, and the names of the capabilities."""

@@ -5,7 +5,8 @@ stand-in carry its `SinkTraits`. No package registers it. The records go to `nod
 takes them only from the tasks that the main mesh has assigned.
 """
 
-from collect_node.plugin import PluginOptions, Sink, SinkTraits
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import PluginOptions, Sink
 
 
 class SiteBufferOptions(PluginOptions, kw_only=True):

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import msgspec
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from state.entries import SubmissionFacts
 from state.facts import AwaitedTaskBatch, CommandFact, Millis
 

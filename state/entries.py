@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from state.envelope import SegmentId, Writer
 from state.facts import (
     FIRST_RUN,
@@ -271,7 +271,7 @@ class BulkOutcome(NamedTuple):
 
     @property
     def load_ms(self) -> int:
-        """When the tasks were leased, which is their `PluginContext.load_time`. 0 if that is unknown."""
+        """When the tasks were leased, which is their `InternalContext.load_time`. 0 if that is unknown."""
         return 0 if self.group.elapsed_ms is None else max(0, self.at_ms - self.group.elapsed_ms)
 
     def get_bytes(self, index: int) -> int:

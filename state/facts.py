@@ -26,9 +26,9 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 import xxhash
 
-from collect_node.plugin.faults import Fault, add_old_fault
-from collect_node.plugin.nesting import check_packed_depth
-from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
+from collect_node._plugin.faults import Fault, add_old_fault
+from collect_node._plugin.nesting import check_packed_depth
+from collect_node._plugin.notices import Notices, convert_old_notices, merge_notices
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -526,7 +526,7 @@ class RunFact(Fact, frozen=True, array_like=True):
         sink_generation: If the run was stopped because a sink disagrees with the mesh about earlier runs, the newest
             generation in that sink.
         crashes: How often the task has hung or crashed a worker that ran no other task, since its last progress.
-        load_ms: The time that plugins see as `PluginContext.load_time`. It rises from run to run.
+        load_ms: The time that plugins see as `InternalContext.load_time`. It rises from run to run.
         loaded: Set once the rows are published and only the steps remain. A retry of the steps inherits it.
         upstream: If `after` has started the run, the last successful run of each upstream task, by the task's name.
         error_code: The code of the failure that `error` describes.

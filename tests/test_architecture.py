@@ -15,8 +15,8 @@ from typing import TypeGuard, get_type_hints
 
 import pytest
 
+from collect_node._plugin.remedies import TASK_WORDING
 from collect_node.plugin import Sink, Source, Transform
-from collect_node.plugin.remedies import TASK_WORDING
 from node.copy.messages import STREAM_WORDING
 from node.diff.addresses import DIFF_WORDING
 from node.migrate.session import MIGRATION_WORDING
@@ -68,7 +68,7 @@ LAYERS = {
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
-        "xxhash", "collect_node.plugin.faults", "collect_node.plugin.notices", "collect_node.plugin.nesting",
+        "xxhash", "collect_node._plugin.faults", "collect_node._plugin.notices", "collect_node._plugin.nesting",
     ),
     "plugins": (
         "collect_node",
@@ -409,6 +409,14 @@ def test_the_plugin_example_needs_the_api_only() -> None:
         assert not wrong, f"{format_path(path)} imports {wrong}"
 
 
+def test_nothing_imports_the_plugin_api_by_an_old_path() -> None:
+    """Those paths are only for plugins that were written for version 3.4.0."""
+    old_path = re.compile(r"\b(from|import) collect_node\.plugin\.(?!testing|table_suite)")
+    paths = [path for folder in (*PACKAGES, "examples") for path in list_sources(ROOT / folder)]
+    paths += (ROOT / "docs").rglob("*.md")
+    assert [format_path(path) for path in paths if old_path.search(path.read_text(encoding="utf-8"))] == []
+
+
 def test_no_member_of_a_plugin_is_looked_up_by_name(product: SyntaxNodes) -> None:
     """The base classes declare every member with its default, so that mypy checks each use."""
     members = {name for base in (Source, Sink, Transform) for name in [*dir(base), *get_type_hints(base)]} - set(
@@ -630,12 +638,13 @@ def is_call(node: ast.AST, *names: str) -> TypeGuard[ast.Call]:
 
 
 def test_no_plugin_spells_a_command(product: SyntaxNodes) -> None:
-    """A plugin does not know its user's interface. It names an action of `collect_node.plugin.remedies`."""
+    """A plugin does not know its user's interface. It names an action of `collect_node._plugin.remedies`."""
     command = re.compile(r"`collect\b|--(full-refresh|reload|accept-|set |key\b|table\b)")
     wrong = [
         f"{format_path(path)}: {text}"
         for path, text in list_texts(product)
-        if command.search(text) and format_path(path).startswith(("plugins", "collect_node/plugin/"))
+        if command.search(text)
+        and format_path(path).startswith(("plugins", "collect_node/plugin/", "collect_node/_plugin/"))
         if path.name not in ("remedies.py", "faults.py")
     ]
     assert not wrong, "\n".join(wrong)

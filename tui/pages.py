@@ -7,7 +7,7 @@ from rich.syntax import Syntax
 from rich.text import Text
 
 from collect_node import AsyncClient
-from collect_node.plugin.faults import name_host
+from collect_node._plugin.faults import name_host
 from collect_node.schema.cluster import Diagnosis
 from collect_node.schema.targets import TargetItem, format_cursors, format_states
 from collect_node.schema.tasks import LogEntry

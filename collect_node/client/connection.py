@@ -18,11 +18,11 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
+from collect_node._plugin.hosts import is_loopback
 from collect_node.client.contexts import normalize_url, resolve_target
 from collect_node.client.errors import InvalidInput, ProblemError, Unconfirmed, Unreachable
 from collect_node.client.sse import read_frames
 from collect_node.client.tokens import find_token
-from collect_node.plugin.hosts import is_loopback
 from collect_node.schema.cluster import Event, Node
 from collect_node.schema.losses import UNCONFIRMED
 from collect_node.schema.tasks import Problem

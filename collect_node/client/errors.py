@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin.faults import split_remedy
+from collect_node._plugin.faults import split_remedy
 from collect_node.schema.copy import CopyResult
 from collect_node.schema.losses import UNCONFIRMED, Loss, describe_losses
 from collect_node.schema.results import RunResult

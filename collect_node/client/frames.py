@@ -14,12 +14,12 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node._plugin import arrow
+from collect_node._plugin.arrow_values import check_unique_names
+from collect_node._plugin.times import format_interval
+from collect_node._plugin.types import Type
+from collect_node._plugin.values import choose_decimal_type
 from collect_node.client.errors import InvalidInput
-from collect_node.plugin import arrow
-from collect_node.plugin.arrow_values import check_unique_names
-from collect_node.plugin.times import format_interval
-from collect_node.plugin.types import Type
-from collect_node.plugin.values import choose_decimal_type
 
 PIECE_BYTES = 4 << 20
 PIECE_ROWS = 1 << 16

@@ -21,9 +21,7 @@ from decimal import Decimal
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
-from collect_node.client.errors import InvalidInput
-from collect_node.platform.sockets import PrivateListener, connect_privately, create_socket_folder
-from collect_node.plugin.functions import (
+from collect_node._plugin.functions import (
     LIBRARY_FOLDERS,
     SOCKET_SUFFIX,
     FunctionFault,
@@ -32,6 +30,8 @@ from collect_node.plugin.functions import (
     receive_message,
     send_message,
 )
+from collect_node.client.errors import InvalidInput
+from collect_node.platform.sockets import PrivateListener, connect_privately, create_socket_folder
 
 Function = Callable[[Any], Any]
 _CONSTANT_CLASSES = (str, bytes, int, float, complex, Decimal, type(None), re.Pattern)

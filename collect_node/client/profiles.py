@@ -12,11 +12,11 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any
 
+from collect_node._plugin import types
+from collect_node._plugin.evolution import MAX_FIELDS
+from collect_node._plugin.types import Field, Type
+from collect_node._plugin.values import choose_commonest_type, infer_type
 from collect_node.client.rows import NanosecondText
-from collect_node.plugin import types
-from collect_node.plugin.evolution import MAX_FIELDS
-from collect_node.plugin.types import Field, Type
-from collect_node.plugin.values import choose_commonest_type, infer_type
 
 _NUMBER_KINDS = {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}
 _JSON_TYPES = {types.NULL, types.BOOLEAN, types.INT64, types.FLOAT64, types.TEXT, types.JSON}

@@ -16,8 +16,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import split_remedy
 from collect_node.client.errors import InvalidInput, ProblemError, Unreachable, WaitTimeout
-from collect_node.plugin.faults import split_remedy
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import (
     QUARANTINED,

@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node._plugin.data import Record
+from collect_node._plugin.evolution import MAX_FIELDS, transpose_records
+from collect_node._plugin.packing import ValueCodec
+from collect_node._plugin.types import Schema
 from collect_node.client.child import ChannelClosed, CopyProcess
 from collect_node.client.errors import InvalidInput
 from collect_node.client.profiles import ColumnProfile
 from collect_node.client.rows import is_frame, normalize_field, normalize_row, to_mapping
-from collect_node.plugin.data import Record
-from collect_node.plugin.evolution import MAX_FIELDS, transpose_records
-from collect_node.plugin.packing import ValueCodec
-from collect_node.plugin.types import Schema
 from collect_node.schema.channel import FrameKind
 from collect_node.schema.copy import CopyResult
 
@@ -245,7 +245,7 @@ class _DataSender:
     def _add_piece(self, piece: "Piece") -> None:
         import pyarrow as pa
 
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
 
         objects = {}
         arrays = {}

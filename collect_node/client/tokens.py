@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from urllib.parse import quote, urlsplit
 
-from collect_node.plugin.hosts import is_loopback
+from collect_node._plugin.hosts import is_loopback
 
 
 def link_token(port: int, token_file: Path) -> Callable[[], None]:

@@ -1,40 +1,15 @@
-"""Everything that a plugin needs. Subclass `Source`, `Sink` or `Transform`; docs/writing-plugins.md is the guide.
+"""The API for plugins. Subclass `RecordSource`, `Source`, `AppendSink`, `Sink` or `Transform`.
 
-    base          the base classes, and the rules for positions and commits
-    blocking      runs the plain methods of a source or a sink in a thread
-    capabilities  the optional base classes, such as `Erasable`; `traits` describes a sink by them
-    data          records, batches, plans and checkpoints
-    types         the type system; `values` converts values, and `arrow` and `arrow_values` columns
-    evolution     fits batches to the columns of a destination
-    changes       the batches and positions of change data capture
-    copies        reading a destination back and repairing it, for `collect diff`
-    runs          which run replaces which, and which writer may commit
-    bookmarks     the cursors that a sink stores with its rows
-    tables        the options, column rules and errors of table sinks
-    journal       decides commits and publications, for a sink that keeps its state in one document
-    outdated      looks up the stored rows of replayed or removed records
-    context       what the node provides to a plugin
-    errors        what a plugin raises; `remedies` has the actions that an error can offer
-    faults        an error as a value, as reports and the API carry it
-    local_faults  which errors may lie with the host, so that another one is tried
-    notices       a warning or a schema change as a value
-    options       declaring and checking options
-    state_format  refuses the state that another version has left in a destination
-    system        the URLs of your system, for commands, connections and the page
-    testing       the contract suite, for the tests of your plugin; `table_suite` adds that for table sinks
+This module exports everything that a plugin needs. `collect_node.plugin.testing` and `collect_node.plugin.table_suite`
+have the contract tests for it. These names stay compatible within a major version; all other modules are internal.
 
-`ordering`, `exact_json`, `times`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and files.
-`spelling` writes a computed cursor as the source would, and `text_times` recognises times in text.
-`duplicate_keys` finds JSON objects that repeat a key, and `nesting` limits the depth of values.
-The node and the client share `functions`, which calls a user's function, and `packing`, which encodes values for
-another process.
-
-docs/internals/sink-state.md defines generation, identity, bookmark and scope.
+See "Writing a plugin" in the documentation for a guide, and "Plugin API" for the reference.
 """
 
-from collect_node.plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
-from collect_node.plugin.blocking import run_async
-from collect_node.plugin.capabilities import (
+from collect_node._plugin import old_paths as _old_paths
+from collect_node._plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
+from collect_node._plugin.blocking import run_async
+from collect_node._plugin.capabilities import (
     Comparable,
     Erasable,
     Flushable,
@@ -46,8 +21,9 @@ from collect_node.plugin.capabilities import (
     Verifiable,
     WritesFiles,
 )
-from collect_node.plugin.context import PluginContext
-from collect_node.plugin.data import (
+from collect_node._plugin.context import PluginContext
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
+from collect_node._plugin.data import (
     Batch,
     Checkpoint,
     CollectContext,
@@ -68,7 +44,7 @@ from collect_node.plugin.data import (
     SinkHistory,
     Stream,
 )
-from collect_node.plugin.errors import (
+from collect_node._plugin.errors import (
     CollectError,
     Permanent,
     PositionMoved,
@@ -79,23 +55,37 @@ from collect_node.plugin.errors import (
     WriterFenced,
     blame_table,
 )
-from collect_node.plugin.exact_json import JsonText
-from collect_node.plugin.journal import Journal, TableChange
-from collect_node.plugin.options import InvalidOption, PluginOptions, Secret, about
-from collect_node.plugin.system import System
-from collect_node.plugin.traits import SinkTraits
-from collect_node.plugin.types import Field, Schema, Type, build_schema, parse_type
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.exact_json import JsonText, to_json
+from collect_node._plugin.journal import Journal, TableChange
+from collect_node._plugin.options import InvalidOption, PluginOptions, Secret, about, check_url
+from collect_node._plugin.ordering import to_sort_key
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.system import System
+from collect_node._plugin.tables import check_added_values, explain_kept_rows
+from collect_node._plugin.types import Field, Schema, Type, build_schema, parse_type
+from collect_node._plugin.values import to_json_value
 
 __all__ = [  # noqa: RUF022 -- by subject
+    # base classes
     "Plugin", "Source", "RecordSource", "Sink", "AppendSink", "Transform", "System",
+    # options and services
+    "PluginOptions", "about", "Secret", "InvalidOption", "check_url", "PluginContext", "run_async",
+    # rows and their types
+    "Record", "Batch", "Position", "Rejected", "Dropped", "Columns", "JsonText", "to_json", "to_json_value",
+    "Type", "Field", "Schema", "parse_type", "build_schema",
+    # sources
+    "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream", "Effect", "to_sort_key",
+    # sinks
+    "SinkContext", "Checkpoint", "RunSummary", "SchemaEvolution", "Journal", "TableChange",
+    "check_added_values", "explain_kept_rows",
+    # errors
+    "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved", "WriterFenced",
+    "TableError", "blame_table", "SetOption",
+    # capabilities, and what their methods take and return
     "Verifiable", "Comparable", "Repairable", "Erasable", "RoutesChanges", "Flushable", "WritesFiles",
-    "FollowsLog", "ReadsRows", "ReadsByKey", "SinkTraits",
-    "PluginOptions", "about", "Secret", "InvalidOption", "PluginContext", "Effect", "run_async",
-    "Record", "Batch", "Position", "Rejected", "Dropped",
-    "Type", "Field", "Schema", "parse_type", "build_schema", "Columns", "JsonText",
-    "CollectRequest", "Range", "Since", "ShardPlan", "CollectContext", "Stream",
-    "SinkContext", "Checkpoint", "RunSummary", "SinkHistory", "SinkContent", "Erasure",
-    "Journal", "TableChange",
-    "CollectError", "Retryable", "Permanent", "RecordError", "RecordsRefused", "PositionMoved",
-    "WriterFenced", "TableError", "blame_table",
+    "FollowsLog", "ReadsRows", "ReadsByKey",
+    "SinkHistory", "SinkContent", "Erasure", "CopyContext", "RowSelection", "StoredCopy", "Repair", "digest_rows",
 ]  # fmt: skip
+
+_old_paths.install_importer()

@@ -20,16 +20,18 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
+from collect_node._plugin.changes import CHANGE, ChangeStep
+from collect_node._plugin.context import SITE, Scope, replace_internal
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from collect_node._plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
+from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
+from collect_node._plugin.options import PluginUsage
+from collect_node._plugin.types import Schema, build_schema
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
-from collect_node.plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
-from collect_node.plugin.changes import CHANGE, ChangeStep
-from collect_node.plugin.context import SITE, Scope
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
-from collect_node.plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
-from collect_node.plugin.errors import Permanent, RecordError, RecordsRefused
-from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.testing import TASK_ID, make_context
-from collect_node.plugin.types import Schema, build_schema
+
+__all__ = ["CASES", "TableTarget", "check_table_sink"]
 
 Feature = Literal["soft_delete", "keeping_mirror", "user_upsert"]
 """What a sink may refuse: `on_delete = "soft_delete"`, a mirror that keeps deleted rows, and an upsert into a table
@@ -110,7 +112,8 @@ class SinkDriver:
     async def _create_sink(self, _stream: str = "") -> Sink[Any]:
         sink = self.target.sink()
         context = make_context(self.build_options(), roots=self.target.roots)
-        await sink.initialize(replace(context, warn=self.warnings.append, scope=Scope(SITE, self.site), site=self.site))
+        context = replace(context, warn=self.warnings.append, scope=Scope(SITE, self.site))
+        await sink.initialize(replace_internal(context, site=self.site))
         return sink
 
     @contextlib.asynccontextmanager

@@ -20,6 +20,9 @@ from typing import Any, cast
 
 import msgspec
 
+from collect_node._plugin.base import find_fault
+from collect_node._plugin.capabilities import Verifiable
+from collect_node._plugin.tree import Tree
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -39,9 +42,16 @@ from collect_node.plugin import (
     Source,
     Transform,
 )
-from collect_node.plugin.base import find_fault
-from collect_node.plugin.capabilities import Verifiable
-from collect_node.plugin.tree import Tree
+
+__all__ = [
+    "FolderRoots",
+    "SinkTarget",
+    "check_failure",
+    "check_sink",
+    "check_source",
+    "check_transform",
+    "make_context",
+]
 
 TASK_ID = "contract"
 FIRST_RUN = "2026-01-01T00:00:00Z"

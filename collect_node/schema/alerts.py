@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import Name
 
 Severity = Literal["warning", "critical"]

@@ -22,7 +22,7 @@ class FrameKind(enum.IntEnum):
 
     Attributes:
         READY: The sinks were checked, so the caller may consume an iterable that it can read only once.
-        ROWS: A list of dicts, as `collect_node.plugin.packing` encodes it.
+        ROWS: A list of dicts, as `collect_node._plugin.packing` encodes it.
         TABLE: An Arrow IPC stream.
         PAUSE: Sent instead of END by a copy with a limit, whose data may be endless. It has the `Schema` so far. The
             child answers READY if it needs more rows.

@@ -4,7 +4,7 @@ from typing import Literal
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 
 ARGUMENTS_FROM_STDIN = "--arguments-from-stdin"
 """As the only argument of `collect`: read the arguments as a line of JSON, and stop when standard input closes."""

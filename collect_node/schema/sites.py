@@ -4,8 +4,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from collect_node.plugin import SinkTraits
-from collect_node.plugin.faults import find_old_log_risk
+from collect_node._plugin.faults import find_old_log_risk
+from collect_node._plugin.traits import SinkTraits
 from collect_node.schema.tasks import SiteSummary as SiteSummary  # noqa: PLC0414 -- version 3.0 had it here
 
 SiteState = Literal["invited", "online", "offline", "revoked"]

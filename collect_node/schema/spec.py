@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.options import about
+from collect_node._plugin.options import about
 
 NAME = Meta(pattern=r"^[a-z0-9-]{1,63}$(?!\n)", title="name")
 Name = Annotated[str, NAME]

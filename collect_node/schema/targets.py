@@ -5,7 +5,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.tasks import ResultPage
 
 TargetState = Literal["failed", "missing", "pending", "succeeded"]

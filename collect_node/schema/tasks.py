@@ -6,8 +6,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.notices import Notice
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import Notice
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import is_instant
 

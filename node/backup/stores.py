@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
-from collect_node.plugin.tree import Tree
+from collect_node._plugin.tree import Tree
 from plugins.files.stores.bucket import Bucket
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FolderStore

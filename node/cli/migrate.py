@@ -70,8 +70,8 @@ def migrate_database(
 
 
 def _parse_zone(name: str) -> str:
+    from collect_node._plugin.time_zones import ZONE_FORMS, load_zone, normalize_zone
     from collect_node.plugin import Permanent
-    from collect_node.plugin.time_zones import ZONE_FORMS, load_zone, normalize_zone
 
     zone = normalize_zone(name)
     try:

@@ -14,10 +14,10 @@ from typing import Annotated, Any
 import msgspec
 import psutil
 
+from collect_node._plugin.context import MAX_DOWNLOAD
+from collect_node._plugin.hosts import is_loopback
+from collect_node._plugin.options import about
 from collect_node.platform.machine import find_home_folder
-from collect_node.plugin.context import MAX_DOWNLOAD
-from collect_node.plugin.hosts import is_loopback
-from collect_node.plugin.options import about
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
 from node.config.credentials import CredentialsConfig, find_credential_conflicts

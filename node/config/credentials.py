@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from collect_node.plugin.options import about
+from collect_node._plugin.options import about
 from node.config import values as v
 
 

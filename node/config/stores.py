@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from collect_node.plugin.options import about
+from collect_node._plugin.options import about
 from node.config import values as v
 
 _DATABASE = r"[^\s/]+/[^\s/?]+(\?\S*)?"

@@ -12,10 +12,10 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 from msgspec.structs import replace
 
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.platform.paths import has_drive
 from collect_node.plugin import Source
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.tree import get_fixed_prefix, is_pattern
 from collect_node.schema.channel import parse_caller_address
 from collect_node.schema.connections import NAME_PATTERN, ConnectionSpec
 from node.copy.change_events import choose_event_source

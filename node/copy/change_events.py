@@ -6,7 +6,7 @@ anything is written. Later calls find the state of the mirror.
 
 from typing import Any
 
-from collect_node.plugin.system import CHANGE_EVENTS_OPTION
+from collect_node._plugin.system import CHANGE_EVENTS_OPTION
 from node.systems import load_systems
 from plugins.registry import Registry
 

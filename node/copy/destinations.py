@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from collect_node.plugin import ordering
-from collect_node.plugin.data import TransformNames
-from collect_node.plugin.remedies import Phrase, SetOption
+from collect_node._plugin import ordering
+from collect_node._plugin.data import TransformNames
+from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.schema.losses import Loss
 from node.copy import files
 from node.copy.job import CopyJob, CopyOptions

@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.tree import escape_name, is_pattern
 from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
 from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path, to_sqlite_uri
-from collect_node.plugin.tree import escape_name, is_pattern
 from collect_node.schema.spec import TaskSpec
 from node.spec import addresses
 from node.spec.write_modes import hash_filter, hash_target_list

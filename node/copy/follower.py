@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import TableError
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable
 from collect_node.schema.tasks import Task

@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.functions import SOCKET_SUFFIX, InvalidFunction
 from collect_node.platform.paths import to_slashes
-from collect_node.plugin.functions import SOCKET_SUFFIX, InvalidFunction
 from node.config.config import ExecConfig
 from node.copy.messages import JSON_REMEDY
 from node.spec.addresses import get_scheme

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from collect_node.plugin.options import InvalidOption, check_headers
+from collect_node._plugin.options import InvalidOption, check_headers
 from node.spec.connections import is_public_header
 from node.terminal.failures import UsageError
 from node.terminal.text_files import read_text_file

@@ -14,11 +14,12 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin import ordering
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.tree import escape_name, matches_pattern
 from collect_node.platform import find_unsupported
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
-from collect_node.plugin import Source, ordering
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.tree import escape_name, matches_pattern
+from collect_node.plugin import Source
 from collect_node.schema.losses import Loss
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.copy import files

@@ -9,9 +9,9 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
+from collect_node._plugin.context import TARGET
 from collect_node.platform.loops import run_loop
 from collect_node.plugin import CollectError, Source
-from collect_node.plugin.context import TARGET
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.spec import TaskSpec
 from node.copy.arguments import CopyArguments, build_task, find_default_schema

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Sequence
 
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.options import ADD_OPTION
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.options import ADD_OPTION
 from collect_node.schema.tasks import ProblemItem
 from node.copy.files import shorten_paths
 from node.terminal.failures import FAILED, CommandError, format_json, sanitize_text

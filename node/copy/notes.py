@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from typing import get_args
 
-from collect_node.plugin.remedies import Rerun, SetOption
+from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.schema.copy import CopyResult
 from node.copy.files import hash_value, locate_state_folder
 from node.copy.job import CopyJob

@@ -4,7 +4,7 @@ import asyncio
 import enum
 import time
 
-from collect_node.plugin.bookmarks import CURSOR_MOVED
+from collect_node._plugin.bookmarks import CURSOR_MOVED
 from collect_node.schema.tasks import Task
 from node.copy.call import CopyCall
 from node.copy.messages import CopyFailed

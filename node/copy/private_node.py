@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import WAITING
-from collect_node.plugin.ordering import advance_cursor
+from collect_node._plugin.faults import WAITING
+from collect_node._plugin.ordering import advance_cursor
 from gossip.member import Member, MemberState
 from node.calls import handles
 from node.clock import read_boottime

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.remedies import Rerun
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.remedies import Rerun
 from collect_node.plurals import abbreviate_names
 from node.copy.job import CopyJob
 from node.core.task_view import TaskReader

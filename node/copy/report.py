@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
-from collect_node.plugin.faults import BELOW_CURSOR, CHANGED_LATER, OUTSIDE_RANGE
+from collect_node._plugin.faults import BELOW_CURSOR, CHANGED_LATER, OUTSIDE_RANGE
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopiedTable, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from collect_node.plugin.errors import NOT_ADMITTED, PROXY_FAILED, READ_ONLY
+from collect_node._plugin.errors import NOT_ADMITTED, PROXY_FAILED, READ_ONLY
 from collect_node.schema.tasks import ErrorEntry, Task
 from node.copy.call import INSPECT_ATTEMPTS, CopyCall
 from node.copy.messages import CopyFailed

@@ -10,13 +10,13 @@ import sys
 import tomllib
 from pathlib import Path
 
+from collect_node._plugin.functions import SOCKET_SUFFIX
+from collect_node._plugin.remedies import use_wording
+from collect_node._plugin.system import CHANGE_EVENTS_OPTION
+from collect_node._plugin.tree import get_fixed_prefix
 from collect_node.client.variables import escape_variables
 from collect_node.platform.loops import run_loop
 from collect_node.platform.paths import to_native_path, to_portable_path
-from collect_node.plugin.functions import SOCKET_SUFFIX
-from collect_node.plugin.remedies import use_wording
-from collect_node.plugin.system import CHANGE_EVENTS_OPTION
-from collect_node.plugin.tree import get_fixed_prefix
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.losses import Loss
 from node.copy.arguments import (

@@ -16,12 +16,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.remedies import use_wording
+from collect_node._plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.client.task_files import FORMATS
 from collect_node.platform.files import lock_file, open_descriptor
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.remedies import use_wording
-from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.copy import CopiedTable, CopyFailure, CopyResult
 from collect_node.schema.losses import Loss, describe_losses

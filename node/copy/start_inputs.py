@@ -7,7 +7,7 @@ state folder, which is valid for all tables or for none.
 from dataclasses import replace
 from typing import Literal
 
-from collect_node.plugin import ordering
+from collect_node._plugin import ordering
 from collect_node.schema.tasks import TERMINAL, Task
 from node.copy.call import CopyCall
 from node.copy.destinations import is_expendable

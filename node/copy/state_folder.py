@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from collect_node.plugin.errors import READ_ONLY
+from collect_node._plugin.errors import READ_ONLY
 from node.copy.call import CopyCall
 from node.copy.steps import STEP_FAILED
 from node.core.scheduling.retries import TEMPORARY_CODES

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from collect_node.plugin.notices import ENCODING_GUESS, WIDENED_COLUMN
+from collect_node._plugin.notices import ENCODING_GUESS, WIDENED_COLUMN
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyFailure
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task

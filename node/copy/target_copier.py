@@ -4,10 +4,10 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from collect_node.plugin.context import TARGET
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.remedies import format_target_option
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.context import TARGET
+from collect_node._plugin.data import SinkContent
+from collect_node._plugin.remedies import format_target_option
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetItem

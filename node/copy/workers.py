@@ -46,7 +46,7 @@ def _list_modules(job: CopyJob) -> list[str]:
     is_postgresql = [get_scheme(str(end.get("url"))) in ("postgresql", "postgres") for end in (spec.source, *spec.sink)]
     modules = ["asyncpg"] if any(is_postgresql) else []
     if spec.transform or not all(is_postgresql):
-        modules.append("collect_node.plugin.arrow")
+        modules.append("collect_node._plugin.arrow")
     return modules + [module for sink in spec.sink for module in get_traits(sink).slow_imports]
 
 

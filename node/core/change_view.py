@@ -5,7 +5,7 @@ from collections import Counter
 
 import msgspec
 
-from collect_node.plugin.changes import ChangePosition, RowCount, SlotSize
+from collect_node._plugin.changes import ChangePosition, RowCount, SlotSize
 from collect_node.schema.tasks import ChangeStatus, ChangeTable
 from node.core.scheduling.run_start import iter_positions
 from node.core.scheduling.task import LiveTask

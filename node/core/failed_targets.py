@@ -1,6 +1,6 @@
 """Describes the failed targets of a task whose targets form one result. They are stored as dead letters."""
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.targets import TargetItem
 from node.core.task_view import TaskReader
 from node.spec.targets import FAILED_MARK, is_failed_entry

@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
+from collect_node._plugin.changes import SlotSize
 from collect_node.grouping import group_pairs
-from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import PluginTable
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, negotiate_protocol

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import REMEDY_SEPARATOR, put_reason_first
+from collect_node._plugin.faults import REMEDY_SEPARATOR, put_reason_first
 from collect_node.schema.batches import BatchOutage
 from node.core.scheduling.outages import Outage, Outages
 from node.core.scheduling.server_keys import list_credentials, name_server

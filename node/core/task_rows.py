@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.change_view import find_change_position
 from node.core.counts import split_bulk_tasks
 from node.core.machine import Core

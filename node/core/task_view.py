@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import ordering
-from collect_node.plugin.faults import Fault
+from collect_node._plugin import ordering
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import MANUAL
 from collect_node.schema.tasks import (
     MAX_RECENT_RUNS,

@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.remedies import use_wording
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import ShardPlan
-from collect_node.plugin.remedies import use_wording
 from collect_node.schema.diff import DiffResult
 from node.calls import Call
 from node.copy import files

@@ -17,9 +17,9 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.remedies import use_wording
 from collect_node.platform.files import get_permissions
 from collect_node.plugin import System
-from collect_node.plugin.remedies import use_wording
 from collect_node.schema.connections import ConnectionSpec, TlsFiles
 from node.spec.addresses import DATABASE_FILES, find_system, uses_sqlalchemy
 from node.spec.target_templates import MARK

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import InvalidOption
-from collect_node.plugin.remedies import Phrase
 from collect_node.schema.connections import SshTunnel
 from node.terminal.failures import CommandError, UsageError
 from node.terminal.text_files import read_text_file

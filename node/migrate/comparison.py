@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import ALL_ROWS, RowSelection
+from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Field, Permanent, Record, Type, parse_type
-from collect_node.plugin.copies import ALL_ROWS, RowSelection
-from collect_node.plugin.values import convert_value, to_json_value
 from collect_node.plurals import format_count
 from node.diff.jobs.recheck import MAX_SOUGHT_KEYS
 from node.diff.jobs.sides import StreamRows

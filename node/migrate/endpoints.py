@@ -10,8 +10,8 @@ from typing import Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
-from collect_node.plugin.time_zones import UTC
 from node.copy.arguments import CopyArguments, build_task, resolve_address
 from node.copy.files import detect_database_format
 from node.copy.job import CopyJob, prepare_jobs

@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.faults import WAITING, Fault
 from collect_node.platform.files import lock_for_children
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import WAITING, Fault
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyResult
 from node.copy import files

@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator, Collection
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition
 from collect_node.plugin import CollectError, Permanent, ShardPlan
-from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
 from node.diff.addresses import open_diff_task
 from node.migrate.comparison import RELOAD_REMEDY, TableComparer

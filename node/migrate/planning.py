@@ -7,10 +7,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE_FIELDS
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import CHANGE_FIELDS
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.losses import Loss
 from node.migrate.databases.cleanup import list_drop_statements, list_state_tables
 from node.migrate.databases.definitions import describe_structure

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node._plugin.remedies import use_wording
+from collect_node._plugin.time_zones import UTC
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
-from collect_node.plugin.remedies import use_wording
-from collect_node.plugin.time_zones import UTC
 from collect_node.schema.losses import Loss
 from node.copy.messages import ARGUMENT_WORDING, CopyFailed, format_message
 from node.copy.session import run_until_signal

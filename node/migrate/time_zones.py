@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Field
-from collect_node.plugin.time_zones import UTC
 from node.execution.pipeline.task_identity import decode_identity
 from node.migrate.databases.record import RECORD_FORMAT, MigrationRecord, is_postgresql
 from node.migrate.databases.suspension import locate_loaded_table, locate_sink_table

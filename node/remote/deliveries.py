@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from collect_node.plugin.changes import TableState
+from collect_node._plugin.changes import TableState
 from node.core.protocol.jobs import DeadLetter
 from node.remote.session_calls import SessionOutput
 from plugins.shared.encoding.encoded import EncodedBatch

@@ -15,6 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection
+from collect_node._plugin.faults import NO_FAULT
+from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import (
     Batch,
     CollectError,
@@ -25,11 +28,8 @@ from collect_node.plugin import (
     RecordsRefused,
     Retryable,
     Sink,
-    SinkTraits,
     TableError,
 )
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection
-from collect_node.plugin.faults import NO_FAULT
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import Job, JobCounts, JobKey, JobKind, Replay
 from node.core.protocol.wire import pack_job

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.calls import Call
 from node.core.protocol.wire import WireJob
 

@@ -13,10 +13,10 @@ from typing import Any, get_type_hints
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.blocking import is_asynchronous
+from collect_node._plugin.capabilities import Capability
+from collect_node._plugin.faults import NO_FAULT, Fault
 from collect_node.plugin import Batch, Comparable, Erasable, Flushable, Repairable, Sink, Verifiable
-from collect_node.plugin.blocking import is_asynchronous
-from collect_node.plugin.capabilities import Capability
-from collect_node.plugin.faults import NO_FAULT, Fault
 from node.core.protocol.jobs import JobCounts
 from plugins.capabilities import HasReferences, RunsSql, TracksNewestRows
 from plugins.shared.encoding.batches import decode_batch, decode_builtins, encode_batch, encode_builtins

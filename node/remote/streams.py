@@ -6,8 +6,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from collect_node._plugin.nesting import check_packed_depth
 from collect_node.plugin import Permanent
-from collect_node.plugin.nesting import check_packed_depth
 from node.calls import Ask
 from node.remote.session_calls import ReadSession
 from plugins.shared.encoding.limits import MAX_VALUES, count_packed_values

@@ -1,4 +1,4 @@
-"""Compares the rows of a source with their copy in a sink, across systems; see `collect_node.plugin.copies`.
+"""Compares the rows of a source with their copy in a sink, across systems; see `collect_node._plugin.copies`.
 
     results      what a comparison finds. It does not import pyarrow, as the others do
     comparison   compares two streams of batches in bounded memory

@@ -20,12 +20,12 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import JsonText, Type, arrow, times, types
-from collect_node.plugin.arrow_values import INFINITE_TIMES
-from collect_node.plugin.copies import StoredCopy
-from collect_node.plugin.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
-from collect_node.plugin.exact_json import from_json
-from collect_node.plugin.values import (
+from collect_node._plugin import arrow, times, types
+from collect_node._plugin.arrow_values import INFINITE_TIMES
+from collect_node._plugin.copies import StoredCopy
+from collect_node._plugin.duplicate_keys import count_duplicate_keys, iter_json_texts, rename_duplicate_keys
+from collect_node._plugin.exact_json import from_json
+from collect_node._plugin.values import (
     EXACT_CONTEXT,
     ZERO_DATE,
     build_converter,
@@ -34,6 +34,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
+from collect_node.plugin import JsonText, Type
 from node.row_comparison.results import Substitute
 
 ColumnPair = tuple[pa.Array, pa.Array]

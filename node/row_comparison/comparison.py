@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node._plugin.copies import ALL_ROWS, RowSelection, StoredCopy
+from collect_node._plugin.exact_json import from_json
 from collect_node.plugin import Batch
-from collect_node.plugin.copies import ALL_ROWS, RowSelection, StoredCopy
-from collect_node.plugin.exact_json import from_json
 from node.row_comparison.columns import spell_json
 from node.row_comparison.layout import OTHER_FIELDS, RowLayout
 from node.row_comparison.results import ComparisonResult, DifferenceKind, RowDifference, Substitute

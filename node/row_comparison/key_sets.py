@@ -9,11 +9,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Schema, types
-from collect_node.plugin.copies import StoredCopy
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.exact_json import from_json, to_json
-from collect_node.plugin.values import to_json_value
+from collect_node._plugin import types
+from collect_node._plugin.copies import StoredCopy
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.exact_json import from_json, to_json
+from collect_node._plugin.values import to_json_value
+from collect_node.plugin import Batch, Schema
 from node.row_comparison.comparison import MAX_LEVELS
 from node.row_comparison.layout import RowLayout
 from node.row_comparison.spill import PARTITIONS, Spill

@@ -10,14 +10,15 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node._plugin import arrow, types
+from collect_node._plugin.changes import CHANGE_FIELDS
+from collect_node._plugin.context import SITE
+from collect_node._plugin.copies import RowSelection, StoredCopy
+from collect_node._plugin.evolution import holds_plain_text, takes_empty_text_for_null
+from collect_node._plugin.tables import DELETED_AT
+from collect_node._plugin.time_zones import UTC
 from collect_node.grouping import group_by
-from collect_node.plugin import Batch, Columns, Field, JsonText, Type, arrow, types
-from collect_node.plugin.changes import CHANGE_FIELDS
-from collect_node.plugin.context import SITE
-from collect_node.plugin.copies import RowSelection, StoredCopy
-from collect_node.plugin.evolution import holds_plain_text, takes_empty_text_for_null
-from collect_node.plugin.tables import DELETED_AT
-from collect_node.plugin.time_zones import UTC
+from collect_node.plugin import Batch, Columns, Field, JsonText, Type
 from node.row_comparison.columns import ColumnPair, FieldComparer
 from node.row_comparison.results import Substitute
 

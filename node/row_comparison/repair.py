@@ -8,8 +8,8 @@ from typing import Any
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from collect_node.plugin import Batch, Columns, Comparable, Permanent, Record, Repairable
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
 from node.row_comparison.comparison import compare_batches, read_first_batch
 from node.row_comparison.layout import RowLayout
 from node.row_comparison.results import RowDifference

@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
 
 import msgspec
 
+from collect_node._plugin.nesting import check_packed_depth
 from collect_node.platform.files import path_exists
-from collect_node.plugin.nesting import check_packed_depth
 from node.security.roster import BadRoster
 from state.storage.durable import replace_file
 

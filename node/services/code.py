@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from collect_node.plugin.functions import InvalidFunction, MissingCode
+from collect_node._plugin.functions import InvalidFunction, MissingCode
 from collect_node.schema.code import MAX_CODE_BYTES, CodeBundle, FunctionList
 from gossip.identity import NodeId
 from node.api.context import Caller, record_change

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node._plugin.faults import split_remedy
 from collect_node.platform.processes import read_open_file_limits
-from collect_node.plugin.faults import split_remedy
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Concern, Diagnosis
 from gossip.identity import NodeId

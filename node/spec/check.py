@@ -22,11 +22,12 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 
 import msgspec
 
+from collect_node._plugin.data import OutputFiles
+from collect_node._plugin.nesting import MAX_TASK_DEPTH, check_json_depth
+from collect_node._plugin.traits import SinkTraits
+from collect_node._plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
-from collect_node.plugin import SinkTraits, Source, Transform
-from collect_node.plugin.data import OutputFiles
-from collect_node.plugin.nesting import MAX_TASK_DEPTH, check_json_depth
-from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
+from collect_node.plugin import Source, Transform
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import (
     MAX_STEPS,

@@ -18,9 +18,9 @@ from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urls
 import msgspec
 from msgspec.structs import asdict, replace
 
+from collect_node._plugin.hosts import InvalidHost, has_parent_segment, normalize_host, parse_hosts
+from collect_node._plugin.options import NEEDS_SECRET, check_hosts
 from collect_node.plugin import InvalidOption, Permanent, Plugin, System
-from collect_node.plugin.hosts import InvalidHost, has_parent_segment, normalize_host, parse_hosts
-from collect_node.plugin.options import NEEDS_SECRET, check_hosts
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec import addresses

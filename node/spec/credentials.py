@@ -7,7 +7,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
-from collect_node.plugin.remedies import Phrase
+from collect_node._plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import HISTORY_OBSTACLE
+from collect_node._plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED
 from collect_node.plugin import Comparable, Repairable, Source
-from collect_node.plugin.copies import HISTORY_OBSTACLE
-from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
 from node.spec.effective import get_placement
 from node.spec.target_templates import MARK

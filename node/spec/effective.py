@@ -8,11 +8,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Plugin, ordering
-from collect_node.plugin.nesting import check_json_depth
-from collect_node.plugin.spelling import spell_like
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.time_zones import UTC, normalize_zone
+from collect_node._plugin import ordering
+from collect_node._plugin.nesting import check_json_depth
+from collect_node._plugin.spelling import spell_like
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.time_zones import UTC, normalize_zone
+from collect_node.plugin import Plugin
 from collect_node.schema.spec import (
     NO_SINKS,
     NO_SOURCE,

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from collect_node._plugin.hosts import has_parent_segment
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.grouping import group_pairs
 from collect_node.plugin import InvalidOption, Source
-from collect_node.plugin.hosts import has_parent_segment
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import StreamSpec, TaskSpec
 from collect_node.schema.tasks import ProblemItem
 from node.spec.connections import CONNECTION_KEYS

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from urllib.parse import parse_qsl
 
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task, TaskEndpoint

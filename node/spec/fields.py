@@ -3,8 +3,8 @@
 import functools
 from collections.abc import Callable, Iterator, Sequence
 
+from collect_node._plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.plugin import Transform
-from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node.schema.spec import PluginTable
 from node.spec.problems import SpecProblems, redact_value
 from plugins.shared.options.decoding import decode_options

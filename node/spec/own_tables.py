@@ -5,8 +5,8 @@ import re
 from collections.abc import Callable
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import reads_all_schemas

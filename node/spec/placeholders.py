@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from node.spec.problems import SpecProblems, escape_pointer
 
 ADDRESS_OPTIONS = frozenset({

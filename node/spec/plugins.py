@@ -15,11 +15,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.traits import SinkTraits
+from collect_node._plugin.tree import get_fixed_prefix, is_in_data_dir, is_pattern
 from collect_node.platform.files import path_exists
-from collect_node.plugin import Plugin, SinkTraits, Source
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import get_fixed_prefix, is_in_data_dir, is_pattern
+from collect_node.plugin import Plugin, Source
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import (

@@ -9,10 +9,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from collect_node.plugin import Permanent, ordering
-from collect_node.plugin.spelling import has_time_of_day
-from collect_node.plugin.text_times import find_offset
-from collect_node.plugin.time_zones import ZONE_FORMS, load_zone
+from collect_node._plugin import ordering
+from collect_node._plugin.spelling import has_time_of_day
+from collect_node._plugin.text_times import find_offset
+from collect_node._plugin.time_zones import ZONE_FORMS, load_zone
+from collect_node.plugin import Permanent
 from collect_node.schema.spec import (
     MANUAL,
     DiffSpec,

@@ -23,9 +23,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.nesting import MAX_TASK_DEPTH
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import PluginOptions, Source
-from collect_node.plugin.nesting import MAX_TASK_DEPTH
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec

@@ -4,9 +4,9 @@ import copy
 import re
 from collections.abc import Mapping
 
+from collect_node._plugin.options import PluginUsage
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import InvalidOption, Source
-from collect_node.plugin.options import PluginUsage
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import find_url_table

@@ -2,10 +2,11 @@
 
 from typing import NamedTuple
 
-from collect_node.plugin import RoutesChanges, SinkTraits, Source, WritesFiles
-from collect_node.plugin.options import PluginUsage
-from collect_node.plugin.remedies import KEEP_SLOT
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.options import PluginUsage
+from collect_node._plugin.remedies import KEEP_SLOT
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import RoutesChanges, Source, WritesFiles
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, StreamSpec, TaskSpec
 from node.spec import streams

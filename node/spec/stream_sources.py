@@ -9,9 +9,9 @@ import re
 from typing import Any
 from urllib.parse import quote
 
+from collect_node._plugin.hosts import has_parent_segment
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import InvalidOption
-from collect_node.plugin.hosts import has_parent_segment
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.addresses import get_scheme
 from node.spec.connections import join_address

@@ -17,11 +17,13 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, InvalidOption, Permanent, SinkTraits, Source, Stream, Transform, types
-from collect_node.plugin.context import SITE
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import SET_KEY, SetOption
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin import types
+from collect_node._plugin.context import SITE
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import SET_KEY, SetOption
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import CollectError, InvalidOption, Permanent, Source, Stream, Transform
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_options, list_sample_connections, strip_connection_url

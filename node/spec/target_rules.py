@@ -10,9 +10,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.options import PluginUsage
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Source
-from collect_node.plugin.options import PluginUsage
-from collect_node.plugin.remedies import SetOption
 from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
 from node.spec import streams
 from node.spec.addresses import split_suffix

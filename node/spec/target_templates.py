@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 from typing import Any
 from urllib.parse import quote
 
-from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
+from collect_node._plugin.exact_json import to_text
+from collect_node._plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
 from collect_node.schema.spec import PluginTable
 from plugins.shared.options.decoding import list_routed_hosts
 from plugins.shared.options.texts import ValuePath, walk_texts

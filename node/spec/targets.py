@@ -12,9 +12,9 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.exact_json import to_text
+from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import InvalidOption, Permanent, Source
-from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import bind_table, extract_options, find_foreign_recipient

@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.nesting import MAX_TASK_DEPTH
 from collect_node.client.task_files import to_json_types
-from collect_node.plugin.nesting import MAX_TASK_DEPTH
 from node.spec.check import MAX_BYTES
 
 _KEY_PART = rb"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""

@@ -13,8 +13,8 @@ from collections.abc import Callable
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import (
     NO_STEP,
     DoneReport,

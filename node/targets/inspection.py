@@ -7,9 +7,9 @@ from typing import ClassVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import CopyContext
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Comparable, Permanent
-from collect_node.plugin.copies import CopyContext
 from collect_node.plurals import abbreviate_names, format_count
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_calls import JobCall

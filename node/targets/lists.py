@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import OVERLAPPING_PAGES, Notice
 from collect_node.plugin import CollectContext, Permanent
-from collect_node.plugin.notices import OVERLAPPING_PAGES, Notice
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobKind

@@ -9,8 +9,8 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition
 from collect_node.plugin import FollowsLog, Permanent, Verifiable
-from collect_node.plugin.changes import ChangePosition
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job, JobKind
 from node.core.starts.answers import StartAction, StartReason
 from node.core.starts.decide import decide_start

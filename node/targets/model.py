@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.spec.targets import Target
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import ShardPlan
-from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import NO_STEP, JobKind, PlannedReport
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins

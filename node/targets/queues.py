@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 from pyroaring import BitMap
 
-from collect_node.plugin.errors import PROXY_FAILED
+from collect_node._plugin.errors import PROXY_FAILED
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure
 from node.core.scheduling.failure_streaks import MIN_STREAK

@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.context import TARGET, Scope
+from collect_node._plugin.data import SelectorMatches, list_batch_fields
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
-from collect_node.plugin.context import TARGET, Scope
-from collect_node.plugin.data import SelectorMatches, list_batch_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, NO_STEP, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
 from node.core.scheduling.health_checks import CHECK_TIMEOUT, CheckVerdict, can_repeat_request, judge_failed_check

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.ordering import advance_cursor
 from collect_node.plugin import Checkpoint, Retryable, Verifiable
-from collect_node.plugin.ordering import advance_cursor
 from node.core.protocol.jobs import (
     NO_STEP,
     FailedReport,

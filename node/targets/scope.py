@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin.context import Budget
+from collect_node._plugin.context import Budget
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.execution.host.plugin_context import RateLimiter

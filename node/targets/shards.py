@@ -17,10 +17,10 @@ from datetime import UTC, datetime
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import CURSOR_MOVED
+from collect_node._plugin.faults import Fault
 from collect_node.grouping import group_by
 from collect_node.plugin import Permanent
-from collect_node.plugin.bookmarks import CURSOR_MOVED
-from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
     DoneReport,

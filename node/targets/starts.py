@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import OTHER_WRITER, Fault
+from collect_node._plugin.remedies import RemedyPart
 from collect_node.plugin import Permanent, SinkHistory
-from collect_node.plugin.faults import OTHER_WRITER, Fault
-from collect_node.plugin.remedies import RemedyPart
 from node.core.protocol.jobs import REGION_UNREACHABLE
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start

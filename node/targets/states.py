@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.data import Bookmark
 from collect_node.plugin import Permanent, SinkHistory
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.data import Bookmark
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import create_mask_cipher

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.data import Bookmark
+from collect_node._plugin.runs import build_superseded_error
 from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.data import Bookmark
-from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.shared_names import bind_sampled_names

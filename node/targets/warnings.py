@@ -1,6 +1,6 @@
 """Merges the warnings of the targets of a shard, because thousands of them may have the same one."""
 
-from collect_node.plugin.remedies import format_target_option
+from collect_node._plugin.remedies import format_target_option
 from collect_node.plurals import abbreviate_names
 
 MAX_WARNINGS = 5

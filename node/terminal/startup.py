@@ -12,9 +12,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from collect_node._plugin.hosts import is_loopback
 from collect_node.client.tokens import get_token_folder
 from collect_node.platform.files import lock_file
-from collect_node.plugin.hosts import is_loopback
 
 MAX_WAIT = 300.0
 """Seconds that a command waits at most. A node with a large log can take minutes to start."""

@@ -6,8 +6,8 @@ are left out, or the next run would treat them as finished.
 
 from typing import Annotated, Any
 
+from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import Permanent, Record, Rejected, Retryable, Stream
-from collect_node.plugin.options import InvalidOption, about
 from collect_node.schema.embedded import extract_file, is_embedded
 from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.process import Invocation, ProgramProcess
@@ -95,7 +95,7 @@ class AirbyteSource(CatalogSource[AirbyteOptions]):
         files = {f"{flag}.json": value for flag, value in {"config": self.options.config, **inputs}.items()}
         if self.options.manifest:
             files["manifest-path.yaml"] = self._read_file(self.options.manifest)
-        program = self.context.programs.get(self.options.program)
+        program = self.context.internal.programs.get(self.options.program)
         runs_code = program is not None and program.allows_components
         if self.options.components:
             if program is not None and not runs_code:

@@ -3,8 +3,8 @@
 from decimal import Decimal
 from typing import Any
 
+from collect_node._plugin.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
 from collect_node.plugin import Record, Schema
-from collect_node.plugin.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
 
 TYPE_BY_KEYWORD = {
     ("airbyte_type", "integer"): "int64",

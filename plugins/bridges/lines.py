@@ -2,9 +2,9 @@
 
 from typing import Annotated, Any
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import about
 from collect_node.plugin import Batch, Permanent, Record, Rejected
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions
 from plugins.bridges.source import ProgramSource, RecordMessage, StateMessage

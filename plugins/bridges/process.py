@@ -17,14 +17,14 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
+from collect_node._plugin.context import Program
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.options import AnySecret, about
+from collect_node._plugin.remedies import Phrase
 from collect_node.platform import find_unsupported
 from collect_node.platform.processes import build_child_options, kill_process_group, unblock_pipe
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
-from collect_node.plugin.context import Program
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.faults import LOCAL_FAULT
-from collect_node.plugin.options import AnySecret, about
-from collect_node.plugin.remedies import Phrase
 from plugins.bridges.rotation import ConfigWatcher
 from plugins.shared.output_lines import MAX_LINE_LENGTH, OutputLines, find_level, remove_colours
 
@@ -277,14 +277,14 @@ def _get_allowed_program(context: PluginContext) -> Program:
     name = context.options.program
     if context.isolated:
         raise Permanent("this tenant is isolated, so its tasks cannot run programs", code="program")
-    if name not in context.programs:
+    if name not in context.internal.programs:
         raise Permanent(
             f"the program {name!r} is not allowed here; install it with "
             f"{Phrase('install', values={'name': 'NAME'})}, or add it to [exec.programs] in node.toml",
             code="program",
             fault=LOCAL_FAULT,
         )
-    return context.programs[name]
+    return context.internal.programs[name]
 
 
 def _spawn_guard(folder: Path) -> "subprocess.Popen[bytes]":

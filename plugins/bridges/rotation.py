@@ -84,7 +84,7 @@ class ConfigWatcher:
         context = self._context
         option = ".".join(map(str, ("config", *path)))
         try:
-            is_secret = await context.replace_secret(("config", *path), value)
+            is_secret = await context.internal.replace_secret(("config", *path), value)
             problem = "" if is_secret else f'the task has it as plain text; write {path[-1]} = {{ secret = "NAME" }}'
         except OSError as error:
             is_secret = True

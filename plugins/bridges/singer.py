@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.types import Type
 from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.types import Type
 from plugins.bridges.json_schema import build_property, parse_json_schema
 from plugins.bridges.process import CheckConfig, Invocation, ProgramProcess
 from plugins.bridges.sink import ProgramSink, ProgramSinkOptions

@@ -15,9 +15,9 @@ import uuid
 from collections.abc import Iterable, Sequence
 from typing import IO, Annotated, Any, TypeVar
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import InvalidOption, about
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess
 from plugins.shared.tables.scopes import name_main_task
 

@@ -20,6 +20,9 @@ from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
+from collect_node._plugin.exact_json import from_json, to_json
+from collect_node._plugin.options import about
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -34,9 +37,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
-from collect_node.plugin.exact_json import from_json, to_json
-from collect_node.plugin.options import about
 from plugins.bridges.process import CheckConfig, Invocation, ProgramOptions, ProgramProcess
 from plugins.bridges.rotation import REFRESH_TOKEN
 from plugins.http.body import decode_json

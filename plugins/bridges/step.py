@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterable, Mapping
 
+from collect_node._plugin.options import MaybeSecret
 from collect_node.plugin import InvalidOption, Permanent, Plugin, PluginOptions, Retryable
-from collect_node.plugin.options import MaybeSecret
 from plugins.bridges.process import MANIFEST_COMMAND, Invocation, ProgramProcess
 
 MAX_OUTPUT_BYTES = 64 << 10
@@ -47,7 +47,7 @@ class ProgramStep(Plugin[ProgramStepOptions]):
 
     async def run_program(self, variables: Mapping[str, str]) -> None:
         """Run the program with these further variables. Raises Retryable if it fails."""
-        program = self.context.programs.get(self.options.program)
+        program = self.context.internal.programs.get(self.options.program)
         if program and program.command[0].endswith(MANIFEST_COMMAND) and not program.allows_components:
             raise Permanent(
                 f"as a step, {self.options.program} could run any Python code; see exec.allow_components",

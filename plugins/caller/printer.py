@@ -9,9 +9,9 @@ import uuid
 from pathlib import Path
 from typing import Annotated
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import about
 from collect_node.plugin import AppendSink, Batch, Permanent, PluginOptions
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import about
 
 PRINTING = "printing"
 """The file that exists while the command prints the batches."""

@@ -14,7 +14,7 @@
     progress     decides when to commit, and measures the lag
     packing      keeps the columns of a table in a checkpoint
 
-`collect_node.plugin.changes` describes the batches that result.
+`collect_node._plugin.changes` describes the batches that result.
 
 One job reads the log and loads the tables, on several connections. The loads are not shards of their own, because a
 page of a table and the changes of that table must reach the sink in a known order; see `loads`. With one position for

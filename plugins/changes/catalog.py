@@ -9,9 +9,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeContext, TableState
+from collect_node._plugin.faults import NO_FAULT, WAITING, Fault
 from collect_node.plugin import Permanent, TableError
-from collect_node.plugin.changes import ChangeContext, TableState
-from collect_node.plugin.faults import NO_FAULT, WAITING, Fault
 from plugins.changes.alterations import CopyAlterations
 from plugins.changes.batches import WindowBatches
 from plugins.changes.log import LogSource, Reload, TableInfo

@@ -12,8 +12,8 @@ from typing import Any, Self
 
 import msgspec
 
+from collect_node._plugin.changes import ChangePosition
 from collect_node.plugin import Batch, CollectContext
-from collect_node.plugin.changes import ChangePosition
 from plugins.changes.alterations import CopyAlterations
 from plugins.changes.batches import WindowBatches
 from plugins.changes.catalog import POLL_SECONDS, CatalogPoller, schedule_poll

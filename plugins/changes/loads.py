@@ -23,9 +23,9 @@ import dataclasses
 from collections.abc import Collection, Coroutine, Iterator
 from typing import Any
 
+from collect_node._plugin.changes import TableState
+from collect_node._plugin.errors import CONNECTION_CODES
 from collect_node.plugin import CollectContext, Permanent
-from collect_node.plugin.changes import TableState
-from collect_node.plugin.errors import CONNECTION_CODES
 from plugins.changes.log import LogSource, TablePage
 
 MAX_READERS = 4

@@ -5,17 +5,17 @@ from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
+from collect_node._plugin.base import OptionsT
+from collect_node._plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
+from collect_node._plugin.faults import CHANGES_LOST, Fault
+from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import CollectContext, Effect, FollowsLog, Permanent, Record, Rejected, Schema, Source
-from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import Alteration, ChangePosition, Renames, TableOrigin
-from collect_node.plugin.faults import CHANGES_LOST, Fault
-from collect_node.plugin.remedies import Rerun, SetOption
 from plugins.changes.stops import StopsTables
 from plugins.shared.tables.names import INTERNAL_PREFIX, matches_name
 
 
 class Change(NamedTuple):
-    """A changed row. `record` has the fields of `collect_node.plugin.changes`, and `schema` only those of the table.
+    """A changed row. `record` has the fields of `collect_node._plugin.changes`, and `schema` only those of the table.
 
     All changes between two changes of the table's definition should have the same `schema` object.
     `old`: the row before an update or a delete, if the log has all of it.

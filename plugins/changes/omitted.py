@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE, PREVIOUS_KEY, UNCHANGED, ChangeContext, ChangeStep, is_markable
 from collect_node.plugin import Batch, Permanent, Record, blame_table
-from collect_node.plugin.changes import CHANGE, PREVIOUS_KEY, UNCHANGED, ChangeContext, ChangeStep, is_markable
 from plugins.changes.log import LogSource
 from plugins.changes.tables import DROPPED_EARLY, FollowedTables
 

@@ -3,7 +3,7 @@
 import time
 from typing import Any
 
-from collect_node.plugin.changes import ChangeContext, ChangePosition
+from collect_node._plugin.changes import ChangeContext, ChangePosition
 from plugins.changes.log import LogSource
 
 IDLE_COMMIT_SECONDS = 10.0

@@ -10,8 +10,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+from collect_node._plugin.changes import OLD_ROW, ChangeContext, ChangePosition
 from collect_node.plugin import Rejected
-from collect_node.plugin.changes import OLD_ROW, ChangeContext, ChangePosition
 from plugins.changes.alterations import CopyAlterations
 from plugins.changes.batches import WindowBatches
 from plugins.changes.log import Alter, CatalogChange, Change, Commit, Event, LogSource, Reload, Truncate

@@ -3,10 +3,10 @@
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator
 
+from collect_node._plugin.base import OptionsT
+from collect_node._plugin.changes import CHANGE, ChangeStep
+from collect_node._plugin.copies import RowSelection
 from collect_node.plugin import Batch, CollectContext
-from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import CHANGE, ChangeStep
-from collect_node.plugin.copies import RowSelection
 from plugins.changes.batches import build_record_schema
 from plugins.changes.follower import LogFollower
 from plugins.changes.log import LogSource

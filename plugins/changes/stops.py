@@ -18,10 +18,10 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping
 
+from collect_node._plugin.changes import TableState
+from collect_node._plugin.faults import FULL_REFRESH, Fault, convert_old_error
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import TableError
-from collect_node.plugin.changes import TableState
-from collect_node.plugin.faults import FULL_REFRESH, Fault, convert_old_error
-from collect_node.plugin.remedies import Phrase
 
 FIRST_DELAY = 15.0
 MAX_DELAY = 300.0

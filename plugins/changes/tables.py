@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition, Renames, TableState, build_stop_alert
+from collect_node._plugin.faults import FULL_REFRESH, Fault
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin import CollectContext
-from collect_node.plugin.changes import ChangePosition, Renames, TableState, build_stop_alert
-from collect_node.plugin.faults import FULL_REFRESH, Fault
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from plugins.changes.batches import WindowBatches
 from plugins.changes.loads import TableLoads
 from plugins.changes.log import LogSource, Reload, TableInfo
@@ -171,7 +171,7 @@ class FollowedTables:
         return bool(names)
 
     def report_change(self, table: str, text: str) -> None:
-        self._source.context.report_schema_change(Notice(SCHEMA_CHANGE, table).attach(text))
+        self._source.context.internal.report_schema_change(Notice(SCHEMA_CHANGE, table).attach(text))
 
     # ---- stops
 

@@ -11,10 +11,11 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Permanent, Schema, Type, parse_type, types
-from collect_node.plugin.tables import (
+from collect_node._plugin import types
+from collect_node._plugin.tables import (
     merge_fields,
 )
+from collect_node.plugin import Field, Permanent, Schema, Type, parse_type
 from plugins.clickhouse.connection import Connection, quote_name, quote_text
 from plugins.shared.tables.names import INTERNAL_PREFIX
 

@@ -11,11 +11,11 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
+from collect_node._plugin.remedies import THE_URL
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
-from collect_node.plugin.remedies import THE_URL
 from collect_node.schema.connections import TlsFiles
 from plugins.clickhouse.system import SYSTEM
 from plugins.shared.network.net import explain_certificate_error, get_route, resolve_host

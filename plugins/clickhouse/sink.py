@@ -13,6 +13,22 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
+from collect_node._plugin.data import SinkContent
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.journal import TableChange
+from collect_node._plugin.options import OptionProblem, PluginUsage
+from collect_node._plugin.outdated import may_have_removed_rows, refuse_outdated_records
+from collect_node._plugin.tables import (
+    STREAM_PLACEHOLDER,
+    ColumnTypes,
+    HardDeleteOption,
+    TableName,
+    check_table_options,
+    explain_kept_rows,
+    find_unsupported_deletes,
+)
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -32,22 +48,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
     parse_type,
-)
-from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.journal import TableChange
-from collect_node.plugin.options import OptionProblem, PluginUsage
-from collect_node.plugin.outdated import may_have_removed_rows, refuse_outdated_records
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    ColumnTypes,
-    HardDeleteOption,
-    TableName,
-    check_table_options,
-    explain_kept_rows,
-    find_unsupported_deletes,
 )
 from plugins.capabilities import ListsCopies, ReopensGenerations
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns

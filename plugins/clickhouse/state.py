@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.journal import Journal
+from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin import CollectError, Field, Retryable
-from collect_node.plugin.journal import Journal
-from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from plugins.clickhouse.columns import MARK, describe_tables, format_column
 from plugins.clickhouse.connection import Connection, quote_name, quote_text
 from plugins.shared.tables.names import INTERNAL_PREFIX

@@ -15,15 +15,16 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Permanent, PluginContext, Retryable, types
-from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import (
+from collect_node._plugin import types
+from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.tables import (
     OwnedByTask,
     build_foreign_rows_error,
     check_added_values,
     explain_kept_rows,
     explain_lost_values,
 )
+from collect_node.plugin import Field, Permanent, PluginContext, Retryable
 from collect_node.plurals import format_count
 from plugins.clickhouse.columns import (
     MARK,

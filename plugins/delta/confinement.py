@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node._plugin.hosts import has_parent_segment
 from collect_node.plugin import Permanent
-from collect_node.plugin.hosts import has_parent_segment
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import read_parquet
 

@@ -3,8 +3,8 @@
 import contextlib
 from typing import Any
 
+from collect_node._plugin.types import NULL
 from collect_node.plugin import Type
-from collect_node.plugin.types import NULL
 from plugins.duckdb import types
 from plugins.duckdb.session import Session
 from plugins.shared.tables.definitions import Definitions

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from collect_node._plugin.faults import WAITING, Fault
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.faults import WAITING, Fault
 from plugins.duckdb.file import FileInTurn, FileLocked, open_shared_file
 from plugins.sql.database import PLACEHOLDER, Row, build_lock_wait_error
 from plugins.sql.url import ConnectionSettings, strip_query_wrapper

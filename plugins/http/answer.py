@@ -21,11 +21,12 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.local_faults import may_refuse_address
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.remedies import Phrase, SetOption
+from collect_node._plugin import ordering
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.local_faults import may_refuse_address
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.remedies import Phrase, SetOption
+from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.session import RateLimited

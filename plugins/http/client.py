@@ -150,7 +150,7 @@ class HttpClient:
         try:
             with count_request():
                 async with throttle_request(self.context) as report_status:
-                    response = await fetch_response(session, request, self.context.secrets, read=read)
+                    response = await fetch_response(session, request, self.context.internal.secrets, read=read)
                     report_status(response.status)
                     if self.context.permit is not None:
                         self._raise_rate_limit(response, check)

@@ -14,11 +14,11 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.resolver import ThreadedResolver
 from yarl import URL
 
+from collect_node._plugin.errors import PROXY_FAILED
+from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.hosts import is_allowed_host, normalize_host
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.errors import PROXY_FAILED
-from collect_node.plugin.faults import LOCAL_FAULT
-from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.buffering import CHUNK_BYTES
 from plugins.http.timer import pause_timeout, request_timer
 from plugins.shared.network.net import (

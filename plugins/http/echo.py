@@ -40,7 +40,9 @@ class EchoFilter:
         self._context = context
         self._alerted = False
         self.bound_secrets = frozenset(
-            value for value, hosts in context.secrets.items() if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
+            value
+            for value, hosts in context.internal.secrets.items()
+            if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
         )
 
     async def mask_response(
@@ -59,7 +61,9 @@ class EchoFilter:
             values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
             body = await self.mask_success_body(response.body, values)
         else:
-            values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
+            values = frozenset(
+                value for value in (*self._context.internal.secrets, *tokens) if len(value) >= MIN_LENGTH
+            )
             body = _mask_body(response.body, values)
 
         if not values or (body == response.body and not _may_quote_in_head(response, values)):

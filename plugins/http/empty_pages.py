@@ -7,8 +7,8 @@ judges later pages, because only it knows whether the pages before were complete
 import re
 from collections.abc import Sequence
 
+from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import Permanent, PluginContext
-from collect_node.plugin.remedies import Phrase, SetOption
 from plugins.http.answer import ResponseRule, find_matching_rule
 from plugins.http.fetch import HttpResponse
 from plugins.http.page_status import (
@@ -44,7 +44,7 @@ class EmptyPages:
         self._usual = usual
 
     def _is_declared_data(self, response: HttpResponse) -> bool:
-        return self._context.expects_one_record or find_matching_rule(response, self._rules) is not None
+        return self._context.internal.expects_one_record or find_matching_rule(response, self._rules) is not None
 
     async def check_page(
         self, response: HttpResponse, content: PageContent, *, is_first: bool, expects_list: bool

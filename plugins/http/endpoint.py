@@ -11,9 +11,9 @@ from urllib.parse import parse_qsl
 import msgspec
 from yarl import URL
 
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.exact_json import to_text
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.exact_json import to_text
 from plugins.http.answer import (
     MAX_WAIT_IN_JOB,
     RATE_LIMIT_PATTERN,
@@ -98,16 +98,16 @@ class EndpointReader:
         self._key: list[str] = []
         """The fields of the sink's key that a response must supply."""
         if self._yields_rows:
-            self._key = [name for name in client.context.task_key if name not in options.add_fields]
+            self._key = [name for name in client.context.internal.task_key if name not in options.add_fields]
 
         is_action = self._yields_rows and not self.repeatable and self.is_paging_unstated and not endpoint.records
-        self._is_callback = is_action and client.context.discards_records
+        self._is_callback = is_action and client.context.internal.discards_records
         """The request is sent only for its effect, so no body of a response is a reason to send it again."""
 
         # The siblings of a task have other URLs, but their codes are those of one API.
-        address = str(home) if client.context.has_siblings else endpoint.url
+        address = str(home) if client.context.internal.has_siblings else endpoint.url
         name = f"{options.stream} {options.endpoints.index(endpoint)} {endpoint.method} {address}"
-        has_siblings = client.context.has_siblings or endpoint is not options.endpoints[0]
+        has_siblings = client.context.internal.has_siblings or endpoint is not options.endpoints[0]
         usual = UsualStatus(client.context, name, has_siblings=has_siblings)
         self._empty_pages = EmptyPages(client.context, endpoint.response_actions, usual)
 
@@ -233,7 +233,7 @@ class EndpointReader:
             return
         is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
         # The sink's key proves nothing here. An error may have an `id` or a `code` too, and would overwrite that row.
-        if not (is_accepted or self._client.context.expects_one_record):
+        if not (is_accepted or self._client.context.internal.expects_one_record):
             refuse_error_message(response)
 
     def _extract_content(self, response: HttpResponse, *, first: bool, is_row: bool = False) -> PageContent:

@@ -12,9 +12,9 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
+from collect_node._plugin.context import SecretHosts
+from collect_node._plugin.exact_json import to_text
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from collect_node.plugin.context import SecretHosts
-from collect_node.plugin.exact_json import to_text
 from plugins.http.body import (
     BodyFormat,
     UnreadableBody,
@@ -123,7 +123,7 @@ class HttpResponse:
 
 def limit_response_size(request: HttpRequest, context: PluginContext) -> HttpRequest:
     """Keep a task from raising `max_bytes` above the limit of the node or of its tenant. The default always holds."""
-    limit = max(context.max_download, DEFAULT_MAX_BYTES)
+    limit = max(context.internal.max_download, DEFAULT_MAX_BYTES)
     return request if request.max_bytes <= limit else msgspec.structs.replace(request, max_bytes=limit)
 
 

@@ -7,8 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import Permanent, PluginOptions
-from collect_node.plugin.options import (
+from collect_node._plugin.options import (
     AnySecret,
     InvalidOption,
     MaybeSecret,
@@ -19,8 +18,9 @@ from collect_node.plugin.options import (
     check_hosts,
     report_ignored,
 )
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.time_zones import ZONE_FORMS, load_zone
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.time_zones import ZONE_FORMS, load_zone
+from collect_node.plugin import Permanent, PluginOptions
 from plugins.http.answer import ResponseRule, check_selector
 from plugins.http.body import BodyFormat
 from plugins.http.sign_in import Auth

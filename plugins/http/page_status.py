@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import PluginContext
-from collect_node.plugin.remedies import SetOption
 from plugins.http.selector import format_keys, join_path
 from plugins.shared.records.status_envelopes import Code, Keys, read_codes, read_message
 
@@ -126,11 +126,11 @@ class UsualStatus:
 
     def __init__(self, context: PluginContext, endpoint: str, *, has_siblings: bool) -> None:
         self._cache = context.cache
-        self._key = f"{context.job_name} {endpoint}" if context.job_name else ""
+        self._key = f"{context.internal.job_name} {endpoint}" if context.internal.job_name else ""
         self._has_siblings = has_siblings
         self._memory = _Memory()
 
-        if self._key and context.has_siblings and context.shared is not None:
+        if self._key and context.internal.has_siblings and context.shared is not None:
             memories: OrderedDict[str, _Memory] = context.shared.setdefault(UsualStatus, OrderedDict())
             self._memory = memories.setdefault(self._key, self._memory)
             if len(memories) > MAX_REMEMBERED_APIS:

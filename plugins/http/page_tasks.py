@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from collect_node.plugin.remedies import SetOption
+from collect_node._plugin.remedies import SetOption
 from plugins.http.conventions import is_page_or_offset
 from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 from yarl import URL
 
+from collect_node._plugin.context import SecretHosts
+from collect_node._plugin.hosts import is_allowed_host, normalize_host
 from collect_node.plugin import Permanent
-from collect_node.plugin.context import SecretHosts
-from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.request import HttpRequest, describe_url
 from plugins.http.urls import is_same_origin, resolve_link
 from plugins.shared.options.masking import mask_text

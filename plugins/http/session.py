@@ -8,8 +8,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TYPE_CHECKING, cast
 
+from collect_node._plugin.context import Permit
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from collect_node.plugin.context import Permit
 from plugins.shared.network.net import NetworkRules
 
 if TYPE_CHECKING:

@@ -20,9 +20,8 @@ from typing import Annotated, Literal, NamedTuple
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import Permanent, PluginContext
-from collect_node.plugin.context import Rotation, Successor
-from collect_node.plugin.options import (
+from collect_node._plugin.context import Rotation, Successor
+from collect_node._plugin.options import (
     NEEDS_SECRET,
     AnySecret,
     InvalidOption,
@@ -35,6 +34,7 @@ from collect_node.plugin.options import (
     check_hosts,
     report_ignored,
 )
+from collect_node.plugin import Permanent, PluginContext
 from plugins.http.answer import check_selector, classify_response
 from plugins.http.fetch import HttpResponse
 from plugins.http.request import HttpRequest
@@ -243,8 +243,8 @@ class AuthSession:
     ) -> Credentials:
         """Take the access token of the last rotation if it is still good. Otherwise spend the refresh token."""
         rotation: Rotation = self._memory
-        if context.open_rotation is not None:
-            rotation = context.open_rotation(str(self._auth.refresh_token), self._auth.token_url)
+        if context.internal.open_rotation is not None:
+            rotation = context.internal.open_rotation(str(self._auth.refresh_token), self._auth.token_url)
 
         if grant := self._find_usable_grant(await rotation.read(), refused):
             return grant

@@ -15,6 +15,17 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import (
+    AnySecret,
+    InvalidOption,
+    MaybeSecret,
+    OptionProblem,
+    PluginUsage,
+    Secret,
+    about,
+    check_headers,
+)
 from collect_node.plugin import (
     AppendSink,
     Batch,
@@ -26,17 +37,6 @@ from collect_node.plugin import (
     Record,
     RecordError,
     SinkContext,
-)
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import (
-    AnySecret,
-    InvalidOption,
-    MaybeSecret,
-    OptionProblem,
-    PluginUsage,
-    Secret,
-    about,
-    check_headers,
 )
 from plugins.http.answer import ResponseRule, classify_response, find_matching_rule
 from plugins.http.client import HttpClient

@@ -15,6 +15,14 @@ from typing import Any, NamedTuple
 
 from yarl import URL
 
+from collect_node._plugin.evolution import transpose_records
+from collect_node._plugin.exact_json import to_text
+from collect_node._plugin.hosts import find_addresses
+from collect_node._plugin.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
+from collect_node._plugin.remedies import Rerun, SetOption
+from collect_node._plugin.spelling import has_time_of_day, spell_like
+from collect_node._plugin.types import Field
+from collect_node._plugin.values import infer_type
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -29,14 +37,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.evolution import transpose_records
-from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
-from collect_node.plugin.remedies import Rerun, SetOption
-from collect_node.plugin.spelling import has_time_of_day, spell_like
-from collect_node.plugin.types import Field
-from collect_node.plugin.values import infer_type
 from plugins.capabilities import ChecksFirstRequest, ChoosesOptions, DefaultsToUtc, HandlesFutureTimes, ReadsParents
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient

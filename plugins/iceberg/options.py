@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin.options import (
+from collect_node._plugin.options import (
     InvalidOption,
     OptionProblem,
     PluginUsage,

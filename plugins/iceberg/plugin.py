@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, report_ignored
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.hosts import find_addresses
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, report_ignored
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores.address import list_hosts
 from plugins.iceberg.options import METADATA_SUFFIX, IcebergCatalog, split_metadata_file
 from plugins.iceberg.table import IcebergTable

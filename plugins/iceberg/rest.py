@@ -8,8 +8,8 @@ from urllib.parse import quote, unquote
 import msgspec
 from yarl import URL
 
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.bucket import S3
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
@@ -106,7 +106,7 @@ class RestSession:
         """
         context = self._context
         catalog = self._options.url
-        allowed = context.aws_catalogs
+        allowed = context.internal.aws_catalogs
         if allowed is not None and catalog.rstrip("/") not in [entry.rstrip("/") for entry in allowed]:
             raise Permanent(
                 f"the connection may not sign requests to {catalog}; "
@@ -115,7 +115,11 @@ class RestSession:
             )
 
         bucket = context.options.s3 or S3()
-        keys = context.aws_keys.read() if context.aws_keys and not bucket.access_key else bucket.fixed_keys
+        keys = (
+            context.internal.aws_keys.read()
+            if context.internal.aws_keys and not bucket.access_key
+            else bucket.fixed_keys
+        )
         if not keys.access_key:
             options = Phrase("s3-keys", "access_key and secret_key in the table s3")
             raise Permanent(

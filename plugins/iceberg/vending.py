@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.context import AwsKeys, replace_internal
 from collect_node.plugin import Permanent, PluginContext
-from collect_node.plugin.context import AwsKeys
 from plugins.files.stores.bucket import S3
 from plugins.iceberg.files import normalize_location
 from plugins.iceberg.options import name_table
@@ -50,7 +50,7 @@ def use_vended_keys(context: PluginContext, *, writes: bool) -> PluginContext:
     vendor = _KeyVendor(context, writes=writes)
     bucket = replace(context.options.s3 or S3(), access_key="", secret_key="", session_token="")
     keys = Renewable(vendor.label, vendor.issue_keys, clock=context.clock)
-    return replace(context, options=replace(context.options, s3=bucket), aws_keys=keys)
+    return replace_internal(replace(context, options=replace(context.options, s3=bucket)), aws_keys=keys)
 
 
 class _KeyVendor:

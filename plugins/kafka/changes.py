@@ -18,8 +18,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
-from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Rejected, Schema, Stream
-from collect_node.plugin.changes import (
+from collect_node._plugin.changes import (
     CHANGE,
     CHANGED_AT,
     PREVIOUS_KEY,
@@ -29,10 +28,11 @@ from collect_node.plugin.changes import (
     ChangePreview,
     ChangeStep,
 )
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.options import Idle, InvalidOption, about
-from collect_node.plugin.remedies import Remedy
-from collect_node.plugin.values import to_json_value
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.options import Idle, InvalidOption, about
+from collect_node._plugin.remedies import Remedy
+from collect_node._plugin.values import to_json_value
+from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Rejected, Schema, Stream
 from plugins.changes.batches import build_record_schema
 from plugins.changes.log import Change, Commit, Event, TableInfo, TablePage, Truncate
 from plugins.changes.source import ChangeSource

@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
+from collect_node._plugin.hosts import is_allowed_host, normalize_host
+from collect_node._plugin.remedies import THE_URL
 from collect_node.platform import find_unsupported
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from collect_node.plugin.hosts import is_allowed_host, normalize_host
-from collect_node.plugin.remedies import THE_URL
 from plugins.kafka.options import KafkaOptions, build_client_config
 from plugins.kafka.resolver import attach_brokers
 from plugins.shared.network.net import (
@@ -69,7 +69,7 @@ class _Faults:
     def __init__(self, options: KafkaOptions, context: PluginContext) -> None:
         self._options = options
         self._network = context.network
-        self._password_hosts = context.secrets.get(options.password or "")
+        self._password_hosts = context.internal.secrets.get(options.password or "")
         self.permanent: CollectError | None = None
         self.last = ""
         self._all_brokers_down = False

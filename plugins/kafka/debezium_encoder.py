@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, PluginContext, Record, times
-from collect_node.plugin.changes import (
+from collect_node._plugin import times
+from collect_node._plugin.changes import (
     CHANGE,
     CHANGED_AT,
     LOG_POSITION,
@@ -22,9 +22,10 @@ from collect_node.plugin.changes import (
     UNCHANGED,
     TableOrigin,
 )
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, may_hold_json_text
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.values import to_json_value
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, may_hold_json_text
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.values import to_json_value
+from collect_node.plugin import Batch, Columns, Field, Permanent, PluginContext, Record
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_keys import choose_key_spelling
 from plugins.kafka.debezium_spellings import InexactValue, Spelling, choose_spelling, iter_parsed_texts

@@ -10,8 +10,8 @@ import re
 import uuid
 from typing import Any
 
+from collect_node._plugin.changes import TableOrigin
 from collect_node.plugin import Field
-from collect_node.plugin.changes import TableOrigin
 from plugins.kafka.debezium_spellings import InexactValue, Spelling, choose_spelling
 
 _CLOCK = re.compile(r"(current_(date|time|timestamp)|localtime|localtimestamp)(\(\d?\))?", re.IGNORECASE)

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from collect_node._plugin.remedies import Remedy
 from collect_node.plugin import Permanent, Rejected
-from collect_node.plugin.remedies import Remedy
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_decoder import ChangeEvent, DebeziumDecoder, Order
 from plugins.kafka.registry import UnreadableMessage

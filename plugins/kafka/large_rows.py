@@ -2,8 +2,8 @@
 
 from collections.abc import Collection, Sequence
 
+from collect_node._plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, UNCHANGED
 from collect_node.plugin import Record
-from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, UNCHANGED
 from plugins.kafka.messages import Messages
 
 MAX_OLD_VALUE_LENGTH = 256

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.exact_json import to_json
 from collect_node.plugin import Record, RecordError, RecordsRefused
-from collect_node.plugin.exact_json import to_json
 
 MESSAGE_OVERHEAD = 128
 """Bytes that the protocol adds to a message which is alone in its batch."""

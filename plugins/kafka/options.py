@@ -5,10 +5,10 @@ import ssl
 from typing import Annotated, Any, ClassVar
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from collect_node._plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
+from collect_node._plugin.remedies import THE_URL
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import PluginOptions
-from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url, require_package
-from collect_node.plugin.remedies import THE_URL
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.system import SYSTEM
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context

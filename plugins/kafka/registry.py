@@ -7,8 +7,8 @@ from urllib.parse import quote
 
 from yarl import URL
 
+from collect_node._plugin.options import InvalidOption, about, check_url, require_package
 from collect_node.plugin import Permanent, PluginContext, Record, Schema
-from collect_node.plugin.options import InvalidOption, about, check_url, require_package
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
 from plugins.http.request import HttpRequest

@@ -15,6 +15,12 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.runs import build_superseded_error
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -34,12 +40,6 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.runs import build_superseded_error
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_encoder import DebeziumEncoder, EventFormat
 from plugins.kafka.large_rows import drop_large_messages, find_large_records, shorten_change

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.system import CHANGE_EVENTS_CODE
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -28,8 +30,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.system import CHANGE_EVENTS_CODE
 from plugins.capabilities import ReadsOffsets
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_decoder import DebeziumDecoder

@@ -3,7 +3,7 @@
 All tasks share partition 0 of that topic. A key is a JSON array of the task, the topic of its sink, and one of:
 
     "identity"                       the text of `Verifiable.write_identity`
-    "bookmarks"                      see `collect_node.plugin.bookmarks`
+    "bookmarks"                      see `collect_node._plugin.bookmarks`
     "published", generation, run     a run that was published
     "position", run, shard           a `StoredPosition`
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from collect_node._plugin.runs import is_same_position
 from collect_node.plugin import CollectError, Permanent, Position, Retryable, WriterFenced
-from collect_node.plugin.runs import is_same_position
 from plugins.kafka.connection import POLL_INTERVAL, RESPONSE_TIMEOUT, KafkaConnection
 from plugins.kafka.messages import Messages
 from plugins.kafka.state import MAX_STATE_BYTES, TRANSACTION_TIMEOUT, Key, StateTopic, StoredPosition

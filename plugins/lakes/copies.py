@@ -1,4 +1,4 @@
-"""Reads the rows of a table back, and repairs them; see `collect_node.plugin.copies`."""
+"""Reads the rows of a table back, and repairs them; see `collect_node._plugin.copies`."""
 
 import zlib
 from collections.abc import Iterator, Sequence
@@ -7,13 +7,14 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, arrow
-from collect_node.plugin.changes import CHANGE, CHANGED_AT
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
-from collect_node.plugin.tables import (
+from collect_node._plugin import arrow
+from collect_node._plugin.changes import CHANGE, CHANGED_AT
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from collect_node._plugin.tables import (
     DELETED_AT,
     choose_on_delete,
 )
+from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values, read_rows
 from plugins.lakes.publishing import commit_edit, load_writable

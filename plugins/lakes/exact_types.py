@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Type, types
+from collect_node._plugin import types
+from collect_node.plugin import Type
 
 ExactTypes = Mapping[str, str]
 

@@ -13,11 +13,12 @@ from typing import Any, TypeVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node._plugin import arrow, types
+from collect_node._plugin.changes import CHANGE, CHANGED_AT
+from collect_node._plugin.evolution import build_same_column_error
+from collect_node._plugin.tables import DELETED_AT, check_added_values, explain_lost_values
 from collect_node.grouping import group_by
-from collect_node.plugin import Field, Permanent, Schema, Type, arrow, types
-from collect_node.plugin.changes import CHANGE, CHANGED_AT
-from collect_node.plugin.evolution import build_same_column_error
-from collect_node.plugin.tables import DELETED_AT, check_added_values, explain_lost_values
+from collect_node.plugin import Field, Permanent, Schema, Type
 from plugins.files.formats.parquet_columns import build_conflict_error, format_columns, parse_columns, unify_columns
 from plugins.files.formats.parquet_tables import conform_table
 from plugins.files.writing.partitions import split_time_unit

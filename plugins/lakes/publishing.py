@@ -17,21 +17,21 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import (
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.runs import (
     Publication,
     build_superseded_error,
     decide_publication,
     rank_run,
 )
-from collect_node.plugin.tables import (
+from collect_node._plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
     choose_on_delete,
     explain_kept_rows,
 )
+from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
 from collect_node.plurals import format_count
 from plugins.files.formats.parquet_columns import unify_columns
 from plugins.files.writing.commits import OWNER_FILE

@@ -15,6 +15,19 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.changes import CHANGE, CHANGED_AT, ChangeStep
+from collect_node._plugin.context import WriteReport
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node._plugin.data import SinkContent
+from collect_node._plugin.outdated import may_have_removed_rows
+from collect_node._plugin.runs import is_same_position, require_current_run
+from collect_node._plugin.tables import (
+    DELETED_AT,
+    OnDelete,
+    choose_on_delete,
+    explain_kept_rows,
+)
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -33,19 +46,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
     blame_table,
-    types,
-)
-from collect_node.plugin.changes import CHANGE, CHANGED_AT, ChangeStep
-from collect_node.plugin.context import WriteReport
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.outdated import may_have_removed_rows
-from collect_node.plugin.runs import is_same_position, require_current_run
-from collect_node.plugin.tables import (
-    DELETED_AT,
-    OnDelete,
-    choose_on_delete,
-    explain_kept_rows,
 )
 from plugins.files.formats.parquet_columns import parse_columns
 from plugins.files.stores import address
@@ -227,7 +227,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 )
 
         self._wait = report.wait
-        self.context.report_writes(report)
+        self.context.internal.report_writes(report)
 
     async def _get_buffer(self, batch: Batch) -> "RowBuffer":
         name = self._name_table(batch.stream)

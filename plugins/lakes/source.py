@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -19,7 +20,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.files.stores import address
 from plugins.files.stores.store import FileStore
 from plugins.lakes.table import LakeSourceOptions, LakeTable, Snapshot
@@ -169,7 +169,7 @@ class LakeSource(Source[OptionsT]):
         return [ShardPlan(key=f"{number:04d}", start=ends[number], end=ends[number + 1]) for number in range(count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
         from plugins.lakes.merging import read_rows
 
         position = context.resume

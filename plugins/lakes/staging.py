@@ -9,13 +9,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema, arrow, types
-from collect_node.plugin.changes import CHANGE, CHANGED_AT
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.tables import (
+from collect_node._plugin import arrow, types
+from collect_node._plugin.changes import CHANGE, CHANGED_AT
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.tables import (
     choose_on_delete,
 )
+from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema
 from plugins.files.formats import parquet_tables
 from plugins.files.formats.parquet_columns import format_columns
 from plugins.files.formats.parquet_tables import conform_table, group_rows, open_part, split_rows

@@ -16,9 +16,9 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, Position
-from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
-from collect_node.plugin.tables import OnDelete
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import to_file_name
 
@@ -116,7 +116,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True):
         loads: The ids of these loads.
         waiting: The changes before the checkpoint that are not pending yet; see `pacing`. They follow the pending ones.
         hourly_bytes: Hours since the epoch -> the size of the data files that the tables have got in that hour.
-        bookmarks: See `collect_node.plugin.bookmarks`. They include the pending commits.
+        bookmarks: See `collect_node._plugin.bookmarks`. They include the pending commits.
 
     """
 

@@ -16,9 +16,17 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 
 import msgspec
 
-from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, require_package
-from collect_node.plugin.tables import STREAM_PLACEHOLDER, OnDeleteOption, check_type_names, find_ignored_deletes
+from collect_node._plugin import types
+from collect_node._plugin.options import (
+    InvalidOption,
+    OptionProblem,
+    PluginOptions,
+    PluginUsage,
+    about,
+    require_package,
+)
+from collect_node._plugin.tables import STREAM_PLACEHOLDER, OnDeleteOption, check_type_names, find_ignored_deletes
+from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import FileStore
@@ -292,7 +300,7 @@ class LakeTable(ABC, Generic[OptionsT]):
 
         Override it to add field ids. A staged file whose ids turn out to be wrong is written again.
         """
-        from collect_node.plugin.arrow import to_arrow_schema
+        from collect_node._plugin.arrow import to_arrow_schema
 
         del snapshot
         return to_arrow_schema(Schema(tuple(Field(field.name, field.type) for field in schema.fields)))

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.runs import require_current_run
 from collect_node.plugin import RunSummary
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.runs import require_current_run
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import TASKS
 

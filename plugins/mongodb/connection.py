@@ -8,12 +8,12 @@ from collections.abc import Container, Hashable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from collect_node._plugin.context import Network
+from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.options import InvalidOption, Secret, about, check_driver_url
+from collect_node._plugin.remedies import THE_URL, Rerun
 from collect_node.platform.files import open_as_file
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
-from collect_node.plugin.context import Network
-from collect_node.plugin.faults import LOCAL_FAULT
-from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
-from collect_node.plugin.remedies import THE_URL, Rerun
 from plugins.mongodb.pool import Client, ClientKey, ClientPool, PooledClient
 from plugins.mongodb.system import SYSTEM
 from plugins.shared.network.net import (

@@ -1,4 +1,4 @@
-"""Reads the collection of a sink back, and repairs some of its documents; see `collect_node.plugin.copies`.
+"""Reads the collection of a sink back, and repairs some of its documents; see `collect_node._plugin.copies`.
 
 Each write of a repair names the whole document that was compared. It therefore does nothing if the task has changed
 the document since, even on a single server, which has no transactions.
@@ -17,11 +17,12 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
+from collect_node._plugin import times
+from collect_node._plugin.context import NO_SCOPE, Scope
+from collect_node._plugin.copies import Repair, RowSelection, digest_rows
+from collect_node._plugin.values import to_json_value
 from collect_node.grouping import chunk_by_count
-from collect_node.plugin import Batch, Record, times
-from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.copies import Repair, RowSelection, digest_rows
-from collect_node.plugin.values import to_json_value
+from collect_node.plugin import Batch, Record
 from plugins.capabilities import RowKeys
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, restore_id

@@ -25,9 +25,9 @@ import msgspec
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
+from collect_node._plugin.tables import choose_on_delete
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Record, RecordError, SinkHistory
-from collect_node.plugin.tables import choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions

@@ -1,4 +1,4 @@
-"""Stores the changes of several tables as a mirror or as a history; see `collect_node.plugin.changes`.
+"""Stores the changes of several tables as a mirror or as a history; see `collect_node._plugin.changes`.
 
 A commit is one transaction with the position. If it is too large for that, earlier transactions take its first writes
 by key, which can be repeated. Each transaction begins by updating the task's document in `TASKS`, provided that it
@@ -19,15 +19,15 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.grouping import group_pairs
-from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.tables import (
+from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, ChangeStep
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.tables import (
     DELETED_AT,
     STREAM_PLACEHOLDER,
     OnDelete,
 )
+from collect_node.grouping import group_pairs
+from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
 from plugins.mongodb.connection import Collection, translate_mongo_errors
 from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.scopes import SOURCE_ID, TASKS, find_replaced, match_scope, open_collection, read_collection_id

@@ -9,9 +9,9 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
+from collect_node._plugin.context import NO_SCOPE
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin import RunSummary
-from collect_node.plugin.context import NO_SCOPE
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.mongodb import verify
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.copies import list_bson_forms

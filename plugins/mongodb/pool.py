@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from collect_node.plugin.context import Network
+from collect_node._plugin.context import Network
 from plugins.shared.concurrency import TaskSet
 from plugins.shared.network.pools import Pool
 

@@ -13,10 +13,10 @@ import datetime as dt
 from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
+from collect_node._plugin.context import Scope
+from collect_node._plugin.runs import rank_run, require_current_run
+from collect_node._plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
-from collect_node.plugin.context import Scope
-from collect_node.plugin.runs import rank_run, require_current_run
-from collect_node.plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope

@@ -10,8 +10,8 @@ the scope's other documents are deleted afterwards.
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+from collect_node._plugin.context import Scope
 from collect_node.plugin import Permanent
-from collect_node.plugin.context import Scope
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.shared.tables.names import INTERNAL_PREFIX

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 from bson.timestamp import Timestamp
 
+from collect_node._plugin.changes import ChangeContext, ChangePosition
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangeContext, ChangePosition
-from collect_node.plugin.remedies import Rerun
 from plugins.changes.log import build_gap_error
 from plugins.mongodb.connection import UNAUTHORIZED, Database
 

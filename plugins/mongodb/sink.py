@@ -25,6 +25,25 @@ import bson
 import msgspec
 from bson.errors import BSONError
 
+from collect_node._plugin.bookmarks import occurs_in_bookmarks
+from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node._plugin.data import SinkContent
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about
+from collect_node._plugin.runs import (
+    encode_position,
+    is_same_position,
+)
+from collect_node._plugin.tables import (
+    DELETED_AT,
+    STREAM_PLACEHOLDER,
+    OnDeleteOption,
+    build_shared_expiry_error,
+    choose_on_delete,
+    explain_kept_rows,
+    find_ignored_deletes,
+)
+from collect_node._plugin.types import NULL, Type
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -46,25 +65,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from collect_node.plugin.bookmarks import occurs_in_bookmarks
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
-from collect_node.plugin.runs import (
-    encode_position,
-    is_same_position,
-)
-from collect_node.plugin.tables import (
-    DELETED_AT,
-    STREAM_PLACEHOLDER,
-    OnDeleteOption,
-    build_shared_expiry_error,
-    choose_on_delete,
-    explain_kept_rows,
-    find_ignored_deletes,
-)
-from collect_node.plugin.types import NULL, Type
 from plugins.capabilities import (
     CommitsGroups,
     DeletesByKey,

@@ -19,6 +19,9 @@ import msgspec
 from bson import json_util
 from bson.min_key import MinKey
 
+from collect_node._plugin import ordering
+from collect_node._plugin.options import OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -32,10 +35,7 @@ from collect_node.plugin import (
     Since,
     Source,
     Stream,
-    ordering,
 )
-from collect_node.plugin.options import OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.remedies import THE_URL
 from plugins.capabilities import HandlesFutureTimes, ListsKeys, ServerIdentity
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import (
@@ -137,7 +137,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
 
     async def list_streams(self) -> list[str]:
         with translate_mongo_errors(self.options):
-            if collections := await self._mongo.list_collections(views=self.context.named_streams):
+            if collections := await self._mongo.list_collections(views=self.context.internal.named_streams):
                 return [collection.name for collection in collections]
         raise Permanent(f"the database has no collections; check its name in {THE_URL}", code="source-missing")
 

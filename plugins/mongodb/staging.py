@@ -25,17 +25,17 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Checkpoint, PluginContext, Retryable, RunSummary, SinkContext
-from collect_node.plugin.context import Scope
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import (
+from collect_node._plugin.context import Scope
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.runs import (
     Publication,
     build_superseded_error,
     decide_publication,
     encode_position,
     rank_run,
 )
-from collect_node.plugin.tables import build_foreign_rows_error, build_taken_error, explain_lost_values
+from collect_node._plugin.tables import build_foreign_rows_error, build_taken_error, explain_lost_values
+from collect_node.plugin import Checkpoint, PluginContext, Retryable, RunSummary, SinkContext
 from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope

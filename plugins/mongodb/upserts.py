@@ -14,10 +14,11 @@ from typing import Any, NamedTuple
 import bson
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import Permanent, PluginContext, Record, ordering
-from collect_node.plugin.changes import CHANGE, CHANGED_AT
-from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT, check_added_values
+from collect_node._plugin import ordering
+from collect_node._plugin.changes import CHANGE, CHANGED_AT
+from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.tables import DELETED_AT, check_added_values
+from collect_node.plugin import Permanent, PluginContext, Record
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, TASKS, match_scope
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS

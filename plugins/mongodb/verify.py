@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.context import NO_SCOPE, Scope
+from collect_node._plugin.data import MAX_VERIFIED_ROWS, SinkContent
+from collect_node._plugin.tables import MAX_LISTED_WRITERS
 from collect_node.plugin import Permanent, Position, RunSummary, SinkContext, SinkHistory
-from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
-from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import TASKS, match_scope

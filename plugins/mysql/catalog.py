@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.changes import ChangePosition, Renames
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangePosition, Renames
 from plugins.changes.log import Reload, TableInfo
 from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.mysql.binlog_members import parse_members

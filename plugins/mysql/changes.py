@@ -15,8 +15,7 @@ from typing import Annotated, Any, cast
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, Permanent, PluginContext, Record, Retryable, Schema
-from collect_node.plugin.changes import (
+from collect_node._plugin.changes import (
     CHANGE,
     PREVIOUS_KEY,
     UNCHANGED,
@@ -27,7 +26,8 @@ from collect_node.plugin.changes import (
     TableOrigin,
     TableState,
 )
-from collect_node.plugin.options import InvalidOption, about
+from collect_node._plugin.options import InvalidOption, about
+from collect_node.plugin import CollectContext, Permanent, PluginContext, Record, Retryable, Schema
 from plugins.changes.log import (
     Alter,
     CatalogChange,

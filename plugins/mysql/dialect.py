@@ -19,13 +19,14 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
+from collect_node._plugin import ordering
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.exact_json import JsonText, from_json, to_json
+from collect_node._plugin.remedies import Phrase, Remedy
+from collect_node._plugin.time_zones import UTC, repeats_hours
+from collect_node._plugin.types import INTEGER_RANGES, Field, Type
 from collect_node.grouping import group_by
-from collect_node.plugin import CollectError, Permanent, Retryable, ordering
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.exact_json import JsonText, from_json, to_json
-from collect_node.plugin.remedies import Phrase, Remedy
-from collect_node.plugin.time_zones import UTC, repeats_hours
-from collect_node.plugin.types import INTEGER_RANGES, Field, Type
+from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
 from plugins.mysql.time_zones import format_zone, identify_zone

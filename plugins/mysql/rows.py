@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
+from collect_node._plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin import Record, Schema
-from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
 from plugins.changes.log import Change
 from plugins.mysql.binlog_events import TableMap
 from plugins.mysql.binlog_rows import ImageDecoder, TableMismatch

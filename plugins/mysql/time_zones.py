@@ -11,7 +11,7 @@ import itertools
 import time
 from collections.abc import Mapping, Sequence
 
-from collect_node.plugin.time_zones import UTC, load_zone, normalize_zone
+from collect_node._plugin.time_zones import UTC, load_zone, normalize_zone
 from plugins.sql.database import Database
 
 SYSTEM = "SYSTEM"

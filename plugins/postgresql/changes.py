@@ -25,10 +25,10 @@ from typing import Annotated, Any, cast
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeContext, ChangePosition, ChangePreview, Renames, SlotSize, TableOrigin
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
+from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import CollectContext, CollectError, Permanent, PluginContext, Record, Retryable
-from collect_node.plugin.changes import ChangeContext, ChangePosition, ChangePreview, Renames, SlotSize, TableOrigin
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
-from collect_node.plugin.options import InvalidOption, about
 from plugins.capabilities import CountsReplicationSlots, FreeReplicationSlots
 from plugins.changes.log import Event, TableInfo, build_gap_error
 from plugins.postgresql import catalog as postgresql_catalog
@@ -226,7 +226,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsReplica
             position = None
         omitted = await self.list_extension_tables() if position is None else {}
         if omitted:
-            self.context.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(omitted)))
+            self.context.internal.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(omitted)))
 
         self._slot = slot = self._name_slot(context.changes.owner, position.origin["slot"] if position else "")
         async with self.borrow_connection() as db:

@@ -4,8 +4,8 @@ import functools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from collect_node._plugin.changes import Renames
 from collect_node.plugin import PositionMoved, Schema
-from collect_node.plugin.changes import Renames
 from plugins.changes.log import CatalogChange, Commit, Event, Reload
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql import pgoutput

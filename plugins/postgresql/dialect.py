@@ -18,13 +18,14 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Record, Retryable, ordering
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.exact_json import from_json
-from collect_node.plugin.text_times import has_zone
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.types import Field, Type
-from collect_node.plugin.values import ZERO_DATE
+from collect_node._plugin import ordering
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.exact_json import from_json
+from collect_node._plugin.text_times import has_zone
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.types import Field, Type
+from collect_node._plugin.values import ZERO_DATE
+from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import descriptions
 from plugins.postgresql import types as postgresql_types

@@ -9,8 +9,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import Alteration, ChangeContext, ChangePosition, Renames, TableOrigin, TableState
 from collect_node.plugin import PluginContext, Schema
-from collect_node.plugin.changes import Alteration, ChangeContext, ChangePosition, Renames, TableOrigin, TableState
 from plugins.changes.log import Alter, CatalogChange, Reload, TableInfo
 from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.postgresql import catalog as postgresql_catalog

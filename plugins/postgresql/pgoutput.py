@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
+from collect_node._plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
 from collect_node.plugin import Record, Schema
-from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
 from plugins.changes.log import Change
 
 START = 25

@@ -2,9 +2,9 @@
 
 from typing import Any, NoReturn
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.errors import LogAhead
 from collect_node.plugin import PluginContext, PositionMoved, Retryable
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.errors import LogAhead
 from plugins.changes.log import Reload, build_gap_error
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql.replication import ReplicationStream, format_lsn

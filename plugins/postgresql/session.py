@@ -15,8 +15,8 @@ import secrets
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+from collect_node._plugin.time_zones import OFFSET, normalize_zone
 from collect_node.plugin import Permanent
-from collect_node.plugin.time_zones import OFFSET, normalize_zone
 from plugins.sql.database import Row
 
 PRIMARY_HINT = "/*NO LOAD BALANCE*/"
@@ -65,7 +65,7 @@ def format_settings(variables: Variables, *, is_local: bool) -> str:
 
 
 def parse_zone(setting: str) -> str:
-    """Name the zone of the setting `TimeZone` as `collect_node.plugin.time_zones` does."""
+    """Name the zone of the setting `TimeZone` as `collect_node._plugin.time_zones` does."""
     if offset := _POSIX_OFFSET.fullmatch(setting):
         sign = "+" if offset[1] == "-" else "-"
         return normalize_zone(f"{sign}{int(offset[2]):02}:{offset[3] or '00'}")

@@ -12,11 +12,11 @@ import dataclasses
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.changes import build_stop_alert
+from collect_node._plugin.errors import READ_ONLY
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.changes import build_stop_alert
-from collect_node.plugin.errors import READ_ONLY
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import SetOption
 from plugins.postgresql.catalog import GENERATED_VERSION, PUBLICATION_CHANGED_BY, CatalogTable, read_tables
 from plugins.postgresql.standby import FAILOVER_VERSION, STANDBY_VERSION, build_promotion_error
 from plugins.sql.database import PLACEHOLDER, Database, Row

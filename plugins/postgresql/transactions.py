@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any
 
+from collect_node._plugin.changes import LOG_POSITION, ChangePosition
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import LOG_POSITION, ChangePosition
 from plugins.changes.log import CatalogChange, Change, Commit, Event, Reload, Truncate, build_gap_error
 from plugins.postgresql import pgoutput
 from plugins.postgresql.decoders import OutdatedCatalog, TableDecoders, find_open_transaction

@@ -10,9 +10,9 @@ import re
 
 from msgspec.structs import replace
 
-from collect_node.plugin import types
-from collect_node.plugin.types import Field, Type
-from collect_node.plugin.values import convert_value
+from collect_node._plugin import types
+from collect_node._plugin.types import Field, Type
+from collect_node._plugin.values import convert_value
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type, strip_arguments
 

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import astuple, replace
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.types import Field
 from collect_node.client.errors import InvalidInput
 from collect_node.client.rows import is_frame, normalize_row, to_mapping
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, Schema
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.types import Field
 from plugins.shared.reading.states import ProgramCheckpoint
 
 MAX_STATE_BYTES = 64 << 10
@@ -80,8 +80,8 @@ class RowSegments:
             yield from self._add_row(item, ())
 
     def _add_frame(self, frame: Any) -> Iterator[None]:
+        from collect_node._plugin.arrow import list_python_values
         from collect_node.client.frames import cut_frame
-        from collect_node.plugin.arrow import list_python_values
 
         try:
             for piece in cut_frame(frame):

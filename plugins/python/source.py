@@ -8,6 +8,10 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Hashable
 from typing import Annotated, Any, NamedTuple
 
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.functions import InvalidFunction, describe_exception
+from collect_node._plugin.local_faults import may_be_local
+from collect_node._plugin.options import AnySecret, InvalidOption, about
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -19,10 +23,6 @@ from collect_node.plugin import (
     Retryable,
     Source,
 )
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.functions import InvalidFunction, describe_exception
-from collect_node.plugin.local_faults import may_be_local
-from collect_node.plugin.options import AnySecret, InvalidOption, about
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import RowsDiffer, RowSegments
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
@@ -88,11 +88,17 @@ class PythonSource(Source[PythonSourceOptions]):
     async def _ensure_function(self) -> Any:
         """Load the function, unless another task of the same batch has just done so in this process."""
         context = self.context
-        if not context.task_batch or context.shared is None:
+        if not context.internal.task_batch or context.shared is None:
             return await self._load_function()
 
         options = self.options
-        key = context.task_batch, options.function, options.digest, context.sent_code, *context.functions.items()
+        key = (
+            context.internal.task_batch,
+            options.function,
+            options.digest,
+            context.internal.sent_code,
+            *context.internal.functions.items(),
+        )
         recent: _LoadedFunction | None = context.shared.get(_LoadedFunction)
         if recent is None or recent.key != key or time.monotonic() > recent.expires_at:
             function = await self._load_function()
@@ -178,7 +184,7 @@ class PythonSource(Source[PythonSourceOptions]):
         if isinstance(error, Permanent | Retryable):
             return error
         fault = describe_exception(error, self.options.function.rpartition(":")[2], has_row=False)
-        text = fault.describe(hides_values=self.context.hides_values)
+        text = fault.describe(hides_values=self.context.internal.hides_values)
         converted = Permanent(text, code="function") if fault.is_fatal else Retryable(text, code="exception")
         converted.fault = Fault(may_be_local=may_be_local(error))
         return converted

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
+from collect_node._plugin.context import Network
+from collect_node._plugin.options import Secret, about, check_driver_url, require_package
+from collect_node._plugin.remedies import THE_URL
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import CollectError, Permanent, PluginOptions, Retryable
-from collect_node.plugin.context import Network
-from collect_node.plugin.options import Secret, about, check_driver_url, require_package
-from collect_node.plugin.remedies import THE_URL
 from plugins.rabbitmq.system import SYSTEM
 from plugins.shared.network.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context

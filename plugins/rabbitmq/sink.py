@@ -8,10 +8,10 @@ import asyncio
 import hashlib
 from typing import Annotated
 
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import about
+from collect_node._plugin.runs import encode_position
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import about
-from collect_node.plugin.runs import encode_position
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.messages import fill_key_template

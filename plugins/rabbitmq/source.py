@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 
+from collect_node._plugin.options import Idle, about
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -24,7 +25,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.options import Idle, about
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.messages import CONNECTED, MessageFormat, decode_message

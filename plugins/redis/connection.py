@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
+from collect_node._plugin.errors import NOT_ADMITTED, READ_ONLY
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import Secret, about, check_driver_url
+from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
-from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import Secret, about, check_driver_url
-from collect_node.plugin.remedies import THE_URL
 from plugins.redis.system import SYSTEM
 from plugins.shared.network.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context

@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node._plugin.options import about
 from collect_node.plugin import Batch, CollectContext, Dropped, Effect, Record, Rejected, Schema, Stream
-from collect_node.plugin.options import about
 from plugins.redis.connection import Client, RedisBaseSource, RedisOptions, build_decoder, decode_fields
 from plugins.shared.records.messages import decode_message
 

@@ -12,8 +12,8 @@ import uuid
 from collections.abc import AsyncIterator
 from typing import Annotated, Any, Literal
 
+from collect_node._plugin.options import Idle, about
 from collect_node.plugin import Batch, CollectContext, PluginContext, Position, Rejected, Stream
-from collect_node.plugin.options import Idle, about
 from plugins.redis.connection import CancellationWatch, Client, RedisBaseSource, RedisOptions, decode_value
 from plugins.shared.records.messages import CONNECTED, MessageFormat, decode_message, to_idle_seconds
 

@@ -16,6 +16,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
+from collect_node._plugin.bookmarks import advance_bookmarks, decode_bookmarks, occurs_in_bookmarks
+from collect_node._plugin.data import SinkContent
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.runs import encode_position, is_same_position
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -34,12 +40,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from collect_node.plugin.bookmarks import advance_bookmarks, decode_bookmarks, occurs_in_bookmarks
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.runs import encode_position, is_same_position
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.messages import PLACEHOLDER, fill_key_template

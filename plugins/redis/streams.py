@@ -11,8 +11,8 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.options import Idle, about
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
-from collect_node.plugin.options import Idle, about
 from plugins.redis.connection import (
     CancellationWatch,
     Client,

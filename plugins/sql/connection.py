@@ -8,9 +8,8 @@ from typing import Annotated
 
 from msgspec.structs import force_setattr, replace
 
-from collect_node.plugin import Permanent, PluginContext, PluginOptions, Retryable
-from collect_node.plugin.context import Network
-from collect_node.plugin.options import (
+from collect_node._plugin.context import Network
+from collect_node._plugin.options import (
     NEEDS_SECRET,
     InvalidOption,
     OptionProblem,
@@ -19,6 +18,7 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
+from collect_node.plugin import Permanent, PluginContext, PluginOptions, Retryable
 from plugins.shared.network.net import get_policy, get_route, resolve_host
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.reading.row_security import AllowHiddenRows
@@ -196,14 +196,14 @@ async def connect_database(
     if options.tls == "verify":
         url = replace(url, is_chain_enough=False)
 
-    # `context.password` is set if a command supplies the password.
-    password = "" if context.password else options.password or ""  # a pool outlasts a renewed password
+    # `context.internal.password` is set if a command supplies the password.
+    password = "" if context.internal.password else options.password or ""  # a pool outlasts a renewed password
     allow_hidden_rows = allow_hidden_rows or bool(target) or options.accepts_hidden_rows
     settings = ConnectionSettings(
         url=url,
         file=context.roots.resolve(url.path) if url.path else Path(),
         password=password,
-        renewed_password=context.password,
+        renewed_password=context.internal.password,
         tls=options.tls,
         timeout=options.timeout,
         target=target,
@@ -212,7 +212,7 @@ async def connect_database(
         replication=replication,
         alert=context.alert if url.path else None,
         allow_hidden_rows=allow_hidden_rows,
-        excludes_child_rows=context.has_sibling_streams,
+        excludes_child_rows=context.internal.has_sibling_streams,
     )
 
     db = settings.create_database() if pooled and url.host else None  # a file is not pooled

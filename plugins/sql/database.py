@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, Type
 
 import msgspec
 
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.types import NULL, Field, Type
 from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.types import NULL, Field, Type
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, qualify_name, split_name
 from plugins.sql.coercion import ValueCheck, build_fraction_check
@@ -451,7 +451,7 @@ class Database(abc.ABC):
     hides_details = False
     """Whether errors leave out the details that may quote stored rows, because a scope will read them."""
     server_zone = UTC
-    """The time zone that the server gives its clients, as `collect_node.plugin.time_zones` names it."""
+    """The time zone that the server gives its clients, as `collect_node._plugin.time_zones` names it."""
     time_zone = UTC
     """The zone in which statements are evaluated; see `DatabaseReader.use_time_zone`."""
     _in_block = False

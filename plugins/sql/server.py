@@ -16,11 +16,11 @@ from typing import Self, cast
 
 from msgspec.structs import replace
 
+from collect_node._plugin.errors import READ_ONLY
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import Remedy, format_remedy
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.errors import READ_ONLY
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import Remedy, format_remedy
 from plugins.shared.network.net import explain_certificate_error
 from plugins.sql.database import Database
 from plugins.sql.pool import ConnectionPool, PooledConnection

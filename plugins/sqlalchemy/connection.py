@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from urllib.parse import SplitResult, unquote, unquote_plus, urlsplit
 
+from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
+from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
-from collect_node.plugin.faults import LOCAL_FAULT
-from collect_node.plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
-from collect_node.plugin.remedies import THE_URL
 from plugins.shared.network.net import get_policy, get_route
 from plugins.shared.options.credential_names import is_credential
 from plugins.shared.reading import row_security

@@ -7,6 +7,18 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin import ordering
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node._plugin.data import SinkContent, list_batch_fields
+from collect_node._plugin.options import OptionProblem, PluginUsage
+from collect_node._plugin.outdated import refuse_outdated_records
+from collect_node._plugin.tables import (
+    ColumnTypes,
+    HardDeleteOption,
+    TableName,
+    check_table_options,
+    find_unsupported_deletes,
+)
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -20,18 +32,6 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
     Verifiable,
-    ordering,
-)
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import SinkContent, list_batch_fields
-from collect_node.plugin.options import OptionProblem, PluginUsage
-from collect_node.plugin.outdated import refuse_outdated_records
-from collect_node.plugin.tables import (
-    ColumnTypes,
-    HardDeleteOption,
-    TableName,
-    check_table_options,
-    find_unsupported_deletes,
 )
 from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
 from plugins.shared.reading.future import is_ahead

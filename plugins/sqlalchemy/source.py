@@ -69,7 +69,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
             from plugins.sqlalchemy.reading import list_tables, list_views
 
             tables = list_tables(db, self.options.schema)
-            if others := select_plain_names(self.context.named_streams).difference(tables):
+            if others := select_plain_names(self.context.internal.named_streams).difference(tables):
                 tables += [name for name in list_views(db, self.options.schema) if name in others]
             return tables
 

@@ -19,9 +19,9 @@ from typing import Literal, TypeVar
 import msgspec
 import sqlalchemy as sa
 
+from collect_node._plugin.journal import Journal, TableChange
+from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.plugin import Field
-from collect_node.plugin.journal import Journal, TableChange
-from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 
 T = TypeVar("T")
 _MAX_CONFLICTS = 100

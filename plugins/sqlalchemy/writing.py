@@ -13,6 +13,21 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
+from collect_node._plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
+from collect_node._plugin.data import MAX_VERIFIED_ROWS, SinkContent
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.journal import RunEntry, TableChange
+from collect_node._plugin.tables import (
+    STREAM_PLACEHOLDER,
+    build_foreign_rows_error,
+    check_added_values,
+    explain_kept_rows,
+    explain_lost_values,
+)
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -29,21 +44,6 @@ from collect_node.plugin import (
     SinkHistory,
     Type,
     parse_type,
-    types,
-)
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
-from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
-from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.journal import RunEntry, TableChange
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    build_foreign_rows_error,
-    check_added_values,
-    explain_kept_rows,
-    explain_lost_values,
 )
 from plugins.shared.tables.scopes import build_lost_rows_error, get_scope_type
 from plugins.sqlalchemy import columns

@@ -22,12 +22,12 @@ from typing import Annotated, Any, Self, TypeVar
 
 import msgspec
 
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
+from collect_node._plugin.exact_json import JsonText, from_json
+from collect_node._plugin.types import MAX_PRECISION, NULL, Field, Type
 from collect_node.platform.files import configure_sqlite
 from collect_node.platform.paths import to_sqlite_uri
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
-from collect_node.plugin.exact_json import JsonText, from_json
-from collect_node.plugin.types import MAX_PRECISION, NULL, Field, Type
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.coercion import ValueCheck

@@ -4,7 +4,7 @@ It stores the rows and the position of their shard in one transaction. So each r
 dies. If your system has no transactions, subclass `AppendSink` instead, and keep only `write`.
 
 To support more, add a capability to the base classes: `Comparable` for `collect diff`, `Erasable` for erasure and
-retention, or `Verifiable` to notice lost rows. See `collect_node.plugin.capabilities`.
+retention, or `Verifiable` to notice lost rows. See "Capabilities" in the guide.
 """
 
 import json
@@ -23,8 +23,8 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
     about,
+    to_json,
 )
-from collect_node.plugin.exact_json import to_json
 
 TABLES = """
 CREATE TABLE IF NOT EXISTS positions (task, run, shard, position, PRIMARY KEY (task, run, shard));

@@ -19,6 +19,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.data import TransformNames, list_batch_fields
+from collect_node._plugin.duplicate_keys import report_duplicate_keys
+from collect_node._plugin.options import (
+    NEEDS_SECRET,
+    InvalidOption,
+    OptionProblem,
+    PluginUsage,
+    Secret,
+    about,
+    report_ignored,
+)
+from collect_node._plugin.ordering import NUMBER
+from collect_node._plugin.types import NULL, TEXT, parse_type
+from collect_node._plugin.values import infer_type, to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,
@@ -32,20 +46,6 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from collect_node.plugin.data import TransformNames, list_batch_fields
-from collect_node.plugin.duplicate_keys import report_duplicate_keys
-from collect_node.plugin.options import (
-    NEEDS_SECRET,
-    InvalidOption,
-    OptionProblem,
-    PluginUsage,
-    Secret,
-    about,
-    report_ignored,
-)
-from collect_node.plugin.ordering import NUMBER
-from collect_node.plugin.types import NULL, TEXT, parse_type
-from collect_node.plugin.values import infer_type, to_json_value
 from plugins.capabilities import TransformsManyRuns
 from plugins.files.reading.casts import get_domain
 from plugins.shared.records import formats
@@ -339,9 +339,9 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         options = self.options
-        metadata = {"{load_time}": context.load_time, "{run}": context.run}
+        metadata = {"{load_time}": context.internal.load_time, "{run}": context.internal.run}
         self._constants = {name: metadata.get(str(value), value) for name, value in options.set.items()}
-        self._now = context.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
+        self._now = context.internal.load_time or dt.datetime.fromtimestamp(context.clock(), dt.UTC)
         self._changed: dict[tuple[str, str], int] = {}
         """How many values of the current batch were changed, by field and reason."""
 
@@ -372,7 +372,12 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
         from plugins.transforms.expressions.step import ExpressionStep
 
         return ExpressionStep(
-            expressions, self._now, self._cast_input, self._note_changed, self.context.time_zone, self.context.shared
+            expressions,
+            self._now,
+            self._cast_input,
+            self._note_changed,
+            self.context.internal.time_zone,
+            self.context.shared,
         )
 
     def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
@@ -449,7 +454,7 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
 
     def _report_inputs(self, batch: Batch) -> None:
         if self._step is not None and self._step.depends_on_zone(batch.schema):
-            self.context.time_zones.report_use("expression")
+            self.context.internal.time_zones.report_use("expression")
         parsed = [field for field in batch.schema.fields if self.options.flatten or field.name in self.options.types]
         report_duplicate_keys(batch.records, parsed, self._note_changed)
 

@@ -111,7 +111,7 @@ class FunctionOutput(OutputLines):
 
     def __init__(self, context: PluginContext, reference: str) -> None:
         super().__init__(context.log, FUNCTION_OUTPUT, reference.rpartition(":")[2])
-        self.hides_values = context.hides_values
+        self.hides_values = context.internal.hides_values
         self._loop_thread = threading.get_ident()
         self._wait_left = MAX_WAIT_SECONDS
         if is_enabled.is_set():

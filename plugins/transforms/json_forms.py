@@ -18,8 +18,9 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node.plugin import Field, Type, types
-from collect_node.plugin.values import JSON_CLASSES, convert_value, is_special_number, to_json_value
+from collect_node._plugin import types
+from collect_node._plugin.values import JSON_CLASSES, convert_value, is_special_number, to_json_value
+from collect_node.plugin import Field, Type
 from plugins.sql.values import shorten_float32
 
 _RESPELLED_KINDS = ("decimal", "time", "duration")

@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type
-from collect_node.plugin.values import to_json_value
 
 MAX_DEPTH = 32
 """Levels of objects. Deeper objects are not flattened."""

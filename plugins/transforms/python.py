@@ -15,6 +15,18 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin.data import TransformNames
+from collect_node._plugin.functions import (
+    SOCKET_SUFFIX,
+    FunctionFault,
+    InputKind,
+    InvalidFunction,
+    LocalFunction,
+    receive_message,
+    send_message,
+)
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.remedies import SET_KEY
 from collect_node.platform.sockets import connect_privately
 from collect_node.plugin import (
     Batch,
@@ -28,18 +40,6 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from collect_node.plugin.data import TransformNames
-from collect_node.plugin.functions import (
-    SOCKET_SUFFIX,
-    FunctionFault,
-    InputKind,
-    InvalidFunction,
-    LocalFunction,
-    receive_message,
-    send_message,
-)
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.remedies import SET_KEY
 from plugins.capabilities import DisposableState, DisposesState
 from plugins.transforms.disposable_code import is_self_contained, prepare_private_copy
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder
@@ -145,7 +145,7 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
                 self._function = await asyncio.wrap_future(submit_call(self._thread_key, load))
         except InvalidFunction as error:
             raise Permanent(str(error), code="function") from None
-        self._has_lost_key = self._function.is_generator and not context.needs_source_key
+        self._has_lost_key = self._function.is_generator and not context.internal.needs_source_key
         if self._function.takes != "row":
             self.typed = True  # type: ignore[misc]  # it depends on the function
             self.tracks_origins = False  # type: ignore[misc]
@@ -154,11 +154,11 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
         """Return the key of the function's thread, and the call that loads the function there."""
         reference = self.options.function
         if reference.startswith(CALLER):
-            folder = get_allowed_folder(reference, self.context.functions)
+            folder = get_allowed_folder(reference, self.context.internal.functions)
             return CALLER, lambda: CallerFunction(f"{folder}/{reference.partition(':')[2]}{SOCKET_SUFFIX}")
         code = find_code(reference, self.options.digest, self.context)
         load = prepare_private_copy(code.to_bundle(), self._disposable) if self._disposable else code.load_function
-        return code.choose_thread(self.context.functions), lambda: LocalFunction(load())
+        return code.choose_thread(self.context.internal.functions), lambda: LocalFunction(load())
 
     def _call_in_thread(self, call: Callable[[], T]) -> T:
         def call_unless_cancelled() -> T:
@@ -209,7 +209,7 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
 
         if key:
             self._give_up_key(f"returns several rows with the same primary key ({', '.join(key)})")
-        own = self.context.task_key  # the key by which a sink upserts, if the task names one
+        own = self.context.internal.task_key  # the key by which a sink upserts, if the task names one
         if not own:
             return
         keys = [repr([row[name] for name in own]) for row in rows if row.keys() >= set(own)]
@@ -221,7 +221,7 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
             )
 
     def _give_up_key(self, reason: str) -> None:
-        if self.context.needs_source_key:
+        if self.context.internal.needs_source_key:
             raise Permanent(
                 f"{self._function.name} {reason}, by which the sink updates its rows; "
                 f"leave the key as it is, or {SET_KEY} {_OWN_KEY}",
@@ -251,4 +251,4 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
         return replace(batch, records=records, rejected=given.rejected, schema=schema)
 
     def _describe_fault(self, fault: FunctionFault) -> str:
-        return fault.describe(hides_values=self.context.hides_values)
+        return fault.describe(hides_values=self.context.internal.hides_values)

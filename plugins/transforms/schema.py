@@ -6,6 +6,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from collect_node._plugin.data import TransformNames, list_batch_fields
+from collect_node._plugin.exact_json import to_text
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.types import NULL
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,
@@ -18,12 +24,6 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from collect_node.plugin.data import TransformNames, list_batch_fields
-from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.types import NULL
-from collect_node.plugin.values import to_json_value
 
 MAX_NEW_FIELDS = 1000
 """The most new fields that a shard reports per stream. Objects keyed by id would otherwise add fields without end."""
@@ -95,7 +95,7 @@ class SchemaTransform(Transform[SchemaOptions]):
 
         # Until a run is published, no field is known, and all are accepted.
         # `known_fields` are those that the published runs have found.
-        known = options.fields or self.context.known_fields.get(stream, ())
+        known = options.fields or self.context.internal.known_fields.get(stream, ())
         new = [name for name in dict.fromkeys(chain.from_iterable(shapes)) if name not in known]
         if new and known and options.new_fields == "freeze":
             add = "add it to fields, or " if options.fields else ""

@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.functions import InvalidFunction
 from collect_node.launcher import INTERNAL_PACKAGES
 from collect_node.plugin import PluginContext
-from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.code import MAX_CODE_BYTES, CodeBundle
 from plugins.transforms.function_code import (
     REFERENCE,
@@ -193,6 +193,6 @@ class SentCode:
 
 def find_code(reference: str, digest: str, context: PluginContext) -> FunctionCode | SentCode:
     """Return the code that a task was submitted with, sent or allowed. Raises Retryable and InvalidFunction."""
-    if context.sent_code:
-        return SentCode(msgspec.json.decode(context.sent_code, type=CodeBundle))
-    return read_pinned_code(reference, digest, context.functions)
+    if context.internal.sent_code:
+        return SentCode(msgspec.json.decode(context.internal.sent_code, type=CodeBundle))
+    return read_pinned_code(reference, digest, context.internal.functions)

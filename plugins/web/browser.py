@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 from multidict import CIMultiDict
 from yarl import URL
 
+from collect_node._plugin.errors import PROXY_FAILED
+from collect_node._plugin.faults import LOCAL_FAULT
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.errors import PROXY_FAILED
-from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.shared.options.masking import mask_text
 from plugins.shared.text.guessing import is_decodable
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse

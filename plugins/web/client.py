@@ -138,7 +138,7 @@ class SiteClient:
         self.servers: dict[str, _Server] = {}
         """By origin. The clients of many targets share them."""
         self.echoes = EchoFilter(context)
-        self._bindings = {secret: context.secrets[secret] for secret in self.echoes.bound_secrets}
+        self._bindings = {secret: context.internal.secrets[secret] for secret in self.echoes.bound_secrets}
         self.cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
         self.bytes = 0
         self.crawls = 1

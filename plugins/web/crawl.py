@@ -27,6 +27,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.context import NO_CACHE
+from collect_node._plugin.data import SelectorMatches
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import SET_KEY, SetOption
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -44,10 +48,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.context import NO_CACHE
-from collect_node.plugin.data import SelectorMatches
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import SET_KEY, SetOption
 from plugins.capabilities import VisitsSites
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL

@@ -19,8 +19,8 @@ from urllib.parse import unquote
 
 import msgspec
 
+from collect_node._plugin.errors import PROXY_FAILED
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
-from collect_node.plugin.errors import PROXY_FAILED
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
@@ -226,7 +226,7 @@ class Downloader:
         if response.status != 200:
             return SiteResponse(str(request.url), response.status, response.headers)
 
-        limit = self._client.context.max_download
+        limit = self._client.context.internal.max_download
         async with contextlib.aclosing(self._client.echoes.read_file_blocks(response, request)) as blocks:
             async for block in blocks:
                 if file.tell() + len(block) > limit:

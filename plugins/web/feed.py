@@ -18,10 +18,10 @@ from typing import Annotated, Any
 import msgspec
 from yarl import URL
 
+from collect_node._plugin.options import MaybeSecret, about, check_headers, require_package
+from collect_node._plugin.remedies import THE_URL, Phrase
+from collect_node._plugin.types import build_schema
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Record, Retryable, Source
-from collect_node.plugin.options import MaybeSecret, about, check_headers, require_package
-from collect_node.plugin.remedies import THE_URL, Phrase
-from collect_node.plugin.types import build_schema
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient

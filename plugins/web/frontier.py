@@ -17,9 +17,9 @@ from typing import Literal
 
 import msgspec
 
+from collect_node._plugin.context import Cache
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Position, Record, Retryable
-from collect_node.plugin.context import Cache
-from collect_node.plugin.remedies import Phrase
 
 SEGMENT_TTL = 90 * 86_400.0
 """Seconds for which a segment is kept. A crawl must end within this time."""

@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
+from collect_node._plugin.context import Cache
 from collect_node.plugin import CollectContext, Position, Retryable
-from collect_node.plugin.context import Cache
 from plugins.web.frontier import SEGMENT_ENTRIES, SEGMENT_TTL, CrawlResult, Frontier, ItemState
 from plugins.web.urls import CrawlScope
 

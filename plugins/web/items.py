@@ -19,10 +19,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE
+from collect_node._plugin.data import SelectorMatches
+from collect_node._plugin.types import TEXT
 from collect_node.plugin import Field, Permanent, Record, Rejected, Schema
-from collect_node.plugin.changes import CHANGE
-from collect_node.plugin.data import SelectorMatches
-from collect_node.plugin.types import TEXT
 from plugins.web.downloads import has_missing_file
 from plugins.web.extraction import Extractor, Item
 from plugins.web.frontier import Frontier, ItemState

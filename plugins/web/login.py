@@ -184,7 +184,7 @@ class LoginSession:
 
     def _explain_refusal(self, answer: SiteResponse) -> Permanent:
         message = parse_html(answer.body, answer.charset).css_first(_MESSAGES)
-        secrets = frozenset([*self._client.context.secrets, *self._login.fields.values()]) - {""}
+        secrets = frozenset([*self._client.context.internal.secrets, *self._login.fields.values()]) - {""}
         text = mask_text(" ".join(message.text().split()), secrets) if message else ""
         lacking = f"has no {self._login.logged_in!r}" if self._login.logged_in else "has the form again"
         reason = f"the site answers {answer.status}" if answer.status >= 400 else f"the next page {lacking}"

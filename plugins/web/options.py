@@ -5,8 +5,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin import PluginOptions
-from collect_node.plugin.options import (
+from collect_node._plugin.options import (
     InvalidOption,
     MaybeSecret,
     OptionProblem,
@@ -16,7 +15,8 @@ from collect_node.plugin.options import (
     report_ignored,
     require_package,
 )
-from collect_node.plugin.types import parse_type
+from collect_node._plugin.types import parse_type
+from collect_node.plugin import PluginOptions
 from plugins.files.stores.address import check_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs

@@ -7,9 +7,9 @@ from typing import NoReturn
 
 import msgspec
 
+from collect_node._plugin.remedies import Phrase
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, PluginContext
-from collect_node.plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from plugins.web.frontier import RECORDED_KINDS, Frontier, ItemState
 from plugins.web.history import CrawlHistory

@@ -7,11 +7,11 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from collect_node._plugin.duplicate_keys import parse_unique_json
+from collect_node._plugin.options import InvalidOption, about, require_package
+from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
+from collect_node._plugin.values import convert_value
 from collect_node.plugin import PluginOptions
-from collect_node.plugin.duplicate_keys import parse_unique_json
-from collect_node.plugin.options import InvalidOption, about, require_package
-from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
-from collect_node.plugin.values import convert_value
 
 MAX_PARENTHESES = 24
 """In one CSS selector. Nested pseudo-classes such as `:has(...)` multiply the work."""

@@ -4,8 +4,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from collect_node._plugin.duplicate_keys import has_lost_member
 from collect_node.plugin import Record
-from collect_node.plugin.duplicate_keys import has_lost_member
 from plugins.http.body import decode_json
 
 if TYPE_CHECKING:

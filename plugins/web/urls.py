@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 
 from yarl import URL
 
-from collect_node.plugin.hosts import normalize_host
-from collect_node.plugin.options import InvalidOption, check_hosts
+from collect_node._plugin.hosts import normalize_host
+from collect_node._plugin.options import InvalidOption, check_hosts
 
 MAX_URL_LENGTH = 2048
 """Characters of a URL, as in the sitemap protocol."""

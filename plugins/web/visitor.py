@@ -8,9 +8,9 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.errors import PROXY_FAILED
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.errors import PROXY_FAILED
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
 from plugins.http.redirects import REDIRECT_STATUSES

@@ -19,6 +19,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from urllib3.connection import HTTPConnection
 
+from collect_node._plugin import arrow
+from collect_node._plugin.base import read_source
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.values import convert_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -32,13 +36,9 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
     Type,
-    arrow,
     build_schema,
 )
-from collect_node.plugin.base import read_source
-from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
-from collect_node.plugin.values import convert_value
 from plugins.clickhouse.connection import Connection
 from plugins.clickhouse.sink import ClickHouseSink
 from plugins.clickhouse.source import ClickHouseSource

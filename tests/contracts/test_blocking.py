@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.blocking import cancelled_calls
 from collect_node.plugin import (
     AppendSink,
     Batch,
@@ -28,7 +29,6 @@ from collect_node.plugin import (
     Source,
     run_async,
 )
-from collect_node.plugin.blocking import cancelled_calls
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source, make_context
 from tests.support.waiting import wait_until
 

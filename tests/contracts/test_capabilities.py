@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.base import find_fault, find_undeclared_capability
+from collect_node._plugin.capabilities import SINK_CAPABILITIES, SOURCE_CAPABILITIES, list_methods
 from collect_node.plugin import Erasable, Plugin, Sink, Source
-from collect_node.plugin.base import find_fault, find_undeclared_capability
-from collect_node.plugin.capabilities import SINK_CAPABILITIES, SOURCE_CAPABILITIES, list_methods
 from plugins.bench import BenchSource
 from plugins.capabilities import INTERNAL_CAPABILITIES
 from plugins.registry import Registry

@@ -13,11 +13,10 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from msgspec.structs import replace
 from yarl import URL
 
+from collect_node._plugin.context import Permit
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, PluginContext, Retryable, SinkContext
-from collect_node.plugin.context import Permit
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.http.redirects import build_redirect
 from plugins.http.request import HttpRequest
@@ -31,6 +30,7 @@ from plugins.traits import TRAITS
 from plugins.web import crawl, downloads
 from tests.plugins.http_server import FakeApi, serve_api
 from tests.plugins.sample_data import make_request
+from tests.support.plugin_contexts import change_context
 
 KEY = "made-up-key-7f3a91c4"
 HEADERS = {"Authorization": {"secret": "KEY"}}
@@ -71,7 +71,7 @@ class Site:
     def build_context(self, options_class: Any, options: dict[str, Any]) -> PluginContext:
         resolved = resolve_options(options_class, options, {"KEY": KEY}.get)
         context = make_context(resolved, roots=FolderRoots(self._folder), http=self.api.pool.get_session)
-        return replace(context, secrets={KEY: ["127.0.0.1"]}, permit=self._grant_permit)
+        return change_context(context, secrets={KEY: ["127.0.0.1"]}, permit=self._grant_permit)
 
     @contextlib.asynccontextmanager
     async def _grant_permit(self) -> AsyncIterator[Permit]:

@@ -8,8 +8,8 @@ import pytest
 
 import state
 from collect_node import AsyncClient
+from collect_node._plugin.base import find_fault
 from collect_node.plugin import AppendSink, Batch, Permanent, Record, RecordSource, Sink, Source, Transform
-from collect_node.plugin.base import find_fault
 from collect_node.plugin.testing import check_source
 from node.core.protocol.jobs import JobStep
 from node.execution.jobs.failures import classify_error

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node._plugin.options import OptionProblem
 from collect_node.client.contexts import ContextsFile
 from collect_node.client.variables import fill_variables
-from collect_node.plugin.options import OptionProblem
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskFile
 from node.config.config import load_config

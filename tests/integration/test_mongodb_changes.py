@@ -19,8 +19,8 @@ from pymongo import MongoClient
 from pymongo.database import Database
 
 from collect_node import AsyncClient, RunFailed
+from collect_node._plugin.changes import ChangeStep
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, Retryable, Schema, SinkContext
-from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import make_context
 from plugins.mongodb.mirror import TRANSACTION_WRITES
 from plugins.mongodb.sink import MongoSink

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from collect_node import AsyncClient, RunFailed
-from collect_node.plugin.changes import ChangePosition
+from collect_node._plugin.changes import ChangePosition
 from plugins.changes.follower import LogFollower
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until

@@ -5,7 +5,7 @@ import re
 import asyncpg
 import pytest
 
-from collect_node.plugin.faults import WAITING, Fault
+from collect_node._plugin.faults import WAITING, Fault
 from tests.integration.mirrors import follow_shop, job, mirror_into, node, root
 from tests.integration.repeated_runs import Job, run_sqlite
 from tests.node.running import RunningNode

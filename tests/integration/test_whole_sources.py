@@ -14,8 +14,8 @@ from pymongo import MongoClient
 from redis import Redis
 
 from collect_node import AsyncClient, ProblemError, RunFailed
+from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node.plugin import Permanent
-from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import make_context
 from node.sites.uplink.reports import list_rewinds
 from plugins.sql.reading.source import SqlSource

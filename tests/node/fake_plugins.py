@@ -4,8 +4,8 @@ from typing import Any, Literal
 
 import msgspec
 
+from collect_node._plugin.options import Secret
 from collect_node.plugin import PluginOptions, Sink, Source, Transform
-from collect_node.plugin.options import Secret
 from node.spec.model import SpecContext
 from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform

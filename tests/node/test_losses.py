@@ -15,8 +15,8 @@ import pytest
 from deltalake import write_deltalake
 
 from collect_node import Client, CopyFailed, ProblemError, RunFailed, Unconfirmed, copy
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin import Plugin
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.site_status import list_backlog_losses

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin import ordering
 from collect_node.plugin import (
     Checkpoint,
     CollectContext,
@@ -18,7 +19,6 @@ from collect_node.plugin import (
     ShardPlan,
     Since,
     SinkContext,
-    ordering,
 )
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from plugins.files.formats.jsonl import JsonlSink

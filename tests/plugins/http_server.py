@@ -7,8 +7,8 @@ from typing import Any
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from collect_node._plugin.context import NO_CACHE, Cache
 from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, ShardPlan
-from collect_node.plugin.context import NO_CACHE, Cache
 from plugins.http.options import HttpOptions
 from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource

@@ -15,6 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.context import Scope
+from collect_node._plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -27,9 +30,6 @@ from collect_node.plugin import (
     SinkContext,
     build_schema,
 )
-from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.context import Scope
-from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.row_comparison.comparison import compare_batches
 from node.row_comparison.repair import repair_rows

@@ -18,6 +18,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from collect_node._plugin import types
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -29,7 +30,6 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
     build_schema,
-    types,
 )
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.core.protocol.jobs import JobStep

@@ -13,10 +13,10 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeStep, TableOrigin
+from collect_node._plugin.context import Program
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin import Batch, CollectContext, Columns, JsonText, PluginContext, build_schema
-from collect_node.plugin.changes import ChangeStep, TableOrigin
-from collect_node.plugin.context import Program
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.bridges.lines import ExecSource
 from plugins.files.formats.csv import CsvSource
@@ -35,6 +35,7 @@ from plugins.web.crawl import CrawlSource
 from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.kafka.events import load_recording
 from tests.plugins.sample_data import make_request
+from tests.support.plugin_contexts import change_context
 
 TEXTS = ['{"id": 1, "a": {"b": "c:d"}}', '{"id": 2, "a": {"b": 1, "b": 2}}', '{"id": 3, "a": {"id": 3}}']
 VALUES = [json.loads(text) for text in TEXTS]
@@ -54,7 +55,7 @@ class Run:
 
     def build_context(self, kind: Any, options: dict[str, Any], **more: Any) -> PluginContext:
         context = make_context(decode_options(kind.Options, options), roots=FolderRoots(self.folder))
-        return replace(context, count_changed_values=self.count_changed_values, **more)
+        return change_context(context, count_changed_values=self.count_changed_values, **more)
 
     async def read_records(self, kind: Any, options: dict[str, Any], *, typed: bool = False, **more: Any) -> list[Any]:
         source = kind()

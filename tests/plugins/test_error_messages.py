@@ -486,7 +486,7 @@ def test_a_missing_package_is_explained(
     system: str, plugin: str, package: str, extra: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The user hears of it at submit."""
-    monkeypatch.setattr("collect_node.plugin.options._is_installed", lambda module: module != package)
+    monkeypatch.setattr("collect_node._plugin.options._is_installed", lambda module: module != package)
     role, _, name = plugin.partition(" ")
     options = insert_host(SYSTEMS[system].options | SYSTEMS[system].plugins[plugin], "127.0.0.1:9")
     with pytest.raises(OptionErrors) as caught:

@@ -13,9 +13,9 @@ from pymongo.uri_parser import parse_uri
 from redis.asyncio.connection import parse_url
 from yarl import URL
 
+from collect_node._plugin.hosts import InvalidHost, parse_hosts
+from collect_node._plugin.options import InvalidOption
 from collect_node.plugin import Plugin
-from collect_node.plugin.hosts import InvalidHost, parse_hosts
-from collect_node.plugin.options import InvalidOption
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.http.sink import WebhookSink
 from plugins.http.source import HttpSource

@@ -2,7 +2,7 @@
 
 import random
 
-from collect_node.plugin.ordering import (
+from collect_node._plugin.ordering import (
     MIN_TEXT_VALUES,
     MaxValue,
     advance_cursor,

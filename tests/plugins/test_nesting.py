@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node.plugin import Permanent, Rejected
-from collect_node.plugin.exact_json import from_json
-from collect_node.plugin.nesting import (
+from collect_node._plugin.exact_json import from_json
+from collect_node._plugin.nesting import (
     MAX_DOCUMENT_DEPTH,
     MAX_MESSAGE_DEPTH,
     NestedTooDeeply,
@@ -19,6 +18,7 @@ from collect_node.plugin.nesting import (
     check_packed_depth,
     check_value_depth,
 )
+from collect_node.plugin import Permanent, Rejected
 from node.core.protocol.messages import BadMessage, RpcResponse, decode_message, encode_message
 from node.spec.check import parse_json
 from plugins.files.formats.json import JsonOptions, JsonSource

@@ -3,8 +3,8 @@ from typing import Literal
 import msgspec
 import pytest
 
+from collect_node._plugin.options import InvalidOption, MaybeSecret, Secret
 from collect_node.plugin import PluginOptions, Retryable
-from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options, list_secrets, resolve_options
 from plugins.sql.writing.sink import SqlSinkOptions
 

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from collect_node.plugin import SinkTraits
-from collect_node.plugin.capabilities import Comparable, Erasable, Repairable
+from collect_node._plugin.capabilities import Comparable, Erasable, Repairable
+from collect_node._plugin.traits import SinkTraits
 from plugins.outlines import build_stand_in, outline_plugin
 from plugins.registry import BASES, Registry
 from plugins.shared.options.decoding import list_option_names

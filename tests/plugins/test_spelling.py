@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node.plugin import ordering
-from collect_node.plugin.spelling import spell_exactly_like, spell_like
+from collect_node._plugin import ordering
+from collect_node._plugin.spelling import spell_exactly_like, spell_like
 
 
 @given(

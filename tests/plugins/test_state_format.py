@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.state_format import STATE_FORMAT
 from collect_node.plugin import Batch, Checkpoint, Permanent, RunSummary, SinkContext
-from collect_node.plugin.state_format import STATE_FORMAT
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.execution.pipeline.task_identity import decode_identity
 from plugins.registry import Registry

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.changes import TableState
+from collect_node._plugin.changes import TableState
 
 
 def test_each_phase_has_the_stored_form_of_version_3_0() -> None:

@@ -11,6 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from collect_node._plugin import arrow, values
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.exact_json import from_json, to_json
+from collect_node._plugin.notices import ADDED_COLUMN, Notice, read_schema_change
+from collect_node._plugin.types import widen_type
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -23,17 +28,12 @@ from collect_node.plugin import (
     Schema,
     ShardPlan,
     Type,
-    arrow,
     build_schema,
     parse_type,
-    values,
 )
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.exact_json import from_json, to_json
-from collect_node.plugin.notices import ADDED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.testing import make_context
-from collect_node.plugin.types import widen_type
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
+from tests.support.plugin_contexts import change_context
 
 quick = settings(deadline=None, max_examples=200, database=None)
 COLUMNS = TYPES.flatmap(lambda kind: st.tuples(st.just(kind), st.lists(generate_values(kind), max_size=4)))
@@ -146,7 +146,7 @@ class Destination:
         self.changes: list[str] = []
         self.warnings: list[str] = []
         self.changed_values: list[tuple[str, str, int]] = []
-        context = msgspec.structs.replace(
+        context = change_context(
             make_context(None),
             report_schema_change=self.changes.append,
             warn=self.warnings.append,

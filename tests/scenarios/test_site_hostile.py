@@ -18,9 +18,9 @@ from msgspec.msgpack import Ext
 from msgspec.structs import replace
 from yarl import URL
 
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.types import INT64, TEXT, build_list_type
 from collect_node.plugin import Batch, Columns, Field, Schema, Type
-from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.types import INT64, TEXT, build_list_type
 from collect_node.schema.sites import DELIVERY_PATH
 from node.remote import deliveries as wire
 from node.remote.session_calls import MAX_SESSION_BYTES

@@ -10,7 +10,7 @@ import random
 from collections import Counter
 from typing import Any
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
 from node.core.scheduling.closed_keys import MAX_BACKOFF
 from node.core.scheduling.health_checks import CheckVerdict, HealthCheck

@@ -8,7 +8,7 @@ import random
 from collections import Counter
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
 from node.core.scheduling.closed_keys import MAX_BACKOFF, PROBE_TIMEOUT
 from tests.sim.model import RECORDS_PER_COMMIT, decode_spec, make_spec

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
 from node.core.scheduling.endpoints import MAX_BACKOFF
 from tests.sim import checkers, faults

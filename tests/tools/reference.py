@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from collect_node.plugin.capabilities import SINK_CAPABILITIES
+from collect_node._plugin.capabilities import SINK_CAPABILITIES
 from collect_node.schema.spec import TaskFile
 from node.cli.app import build_app
 from node.cli.node_flags import build_parser

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node import AsyncClient
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import AvoidedHost, RecentRun, TaskEndpoint
 from plugins.shared.concurrency import cancel_and_wait

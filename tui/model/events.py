@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 
-from collect_node.plugin.faults import put_reason_first
+from collect_node._plugin.faults import put_reason_first
 from collect_node.plurals import format_count
 from collect_node.region_status import list_unreachable_regions
 from collect_node.schema.batches import BatchStatus

@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import name_host, put_reason_first, split_remedy
+from collect_node._plugin.faults import name_host, put_reason_first, split_remedy
 from collect_node.plurals import format_count
 from collect_node.region_status import describe_takeover, list_unreachable_regions
 from collect_node.schema.alerts import AlertGroup

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import name_host, put_reason_first
+from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states

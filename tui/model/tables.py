@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from rich.text import Text
 
-from collect_node.plugin.faults import name_host, put_reason_first
+from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.region_status import format_conflict
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Conflict, ConflictChange, ResourceUse

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from collect_node.plugin.faults import put_reason_first
+from collect_node._plugin.faults import put_reason_first
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from tui.model.snapshot import Snapshot

@@ -10,9 +10,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from collect_acme.system import SYSTEM
-from collect_node.plugin import Field, Permanent, PluginContext, Retryable, parse_type
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.values import to_json_value
+from collect_node.plugin import Field, Permanent, PluginContext, Retryable, parse_type, to_json, to_json_value
 
 Statement = tuple[str, Sequence[Any]]
 _SUBSTITUTES = {"list": "json", "struct": "json", "map": "json", "uint64": "decimal", "null": "text"}

@@ -36,18 +36,19 @@ from collect_node.plugin import (
     RecordError,
     RunSummary,
     Schema,
+    SchemaEvolution,
     Secret,
     Sink,
+    SinkContent,
     SinkContext,
     SinkHistory,
     Verifiable,
     about,
+    check_added_values,
+    check_url,
+    explain_kept_rows,
+    to_sort_key,
 )
-from collect_node.plugin.data import SinkContent
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.options import check_url
-from collect_node.plugin.ordering import to_sort_key
-from collect_node.plugin.tables import check_added_values, explain_kept_rows
 
 _SETUP: list[Statement] = [
     ("CREATE TABLE IF NOT EXISTS _collect_state (target, task, state, PRIMARY KEY (target, task))", ()),

@@ -7,7 +7,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
-from collect_node.plugin.faults import name_host
+from collect_node._plugin.faults import name_host
 from collect_node.schema.alerts import AlertStatus, Severity, Silence
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 from node.terminal.failures import CommandError, UsageError, sanitize_text

@@ -11,9 +11,9 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, Unreachable
+from collect_node._plugin.hosts import is_loopback
 from collect_node.client.contexts import ConnectionTarget, get_current_context, list_contexts, resolve_target
 from collect_node.platform.processes import replace_process
-from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.region_status import choose_node_state, describe_takeover
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node, Region

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plugin.functions import InvalidFunction
+from collect_node._plugin.functions import InvalidFunction
 from collect_node.schema.code import CodeBundle, FunctionList
 from node.cli.session import Endpoint, call_mesh
 from node.spec.functions import list_function_tables

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plugin.faults import OTHER_WRITER
+from collect_node._plugin.faults import OTHER_WRITER
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import MANUAL, TaskSpec
 from collect_node.schema.tasks import EditPlan, StreamDetail, Task

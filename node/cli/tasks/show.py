@@ -10,7 +10,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plugin.faults import name_host, put_reason_first
+from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.diff import DiffResult, describe_stream_diff
 from collect_node.schema.targets import format_states

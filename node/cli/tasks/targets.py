@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from collect_node import AsyncClient
-from collect_node.plugin.faults import name_host
+from collect_node._plugin.faults import name_host
 from collect_node.schema.targets import TargetItem, TargetPage, TargetState, format_cursors, format_states, rank_target
 from collect_node.schema.tasks import TargetSummary
 from node.cli.session import Endpoint, Output, call_mesh

@@ -18,7 +18,7 @@ from node.terminal.output import format_pairs, format_table, print_result, print
 from node.terminal.spec_files import read_specs
 
 if TYPE_CHECKING:
-    from collect_node.plugin.data import SelectorMatches
+    from collect_node._plugin.data import SelectorMatches
     from node.config.config import Config
     from node.execution.jobs.trial import Sample
     from node.spec.check import CheckedSpec

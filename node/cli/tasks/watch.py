@@ -10,9 +10,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Literal
 
 from collect_node import AsyncClient, WaitTimeout
+from collect_node._plugin.faults import name_host
+from collect_node._plugin.notices import OVERLAPPING_PAGES
 from collect_node.client.runs import STATES_BY_SEVERITY, has_run_ended, poll_mesh, summarize_runs
-from collect_node.plugin.faults import name_host
-from collect_node.plugin.notices import OVERLAPPING_PAGES
 from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import TERMINAL, Task

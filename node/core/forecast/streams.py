@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node._plugin.changes import CHANGE_FIELDS
 from collect_node.schema.tasks import Anomaly
 from state.facts import StreamProfile
 

@@ -16,11 +16,11 @@ from typing import Any, ClassVar, Literal, NotRequired, TypedDict, TypeVar
 
 import msgspec
 
+from collect_node._plugin.data import Token
+from collect_node._plugin.faults import Fault, add_old_fault
+from collect_node._plugin.notices import Notices, merge_notices
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Range, ShardPlan, Since
-from collect_node.plugin.data import Token
-from collect_node.plugin.faults import Fault, add_old_fault
-from collect_node.plugin.notices import Notices, merge_notices
-from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
@@ -381,7 +381,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         replaces: Whether the run reads from the beginning, and its result replaces the earlier one. This is true of
             every full run, and of an incremental run while a full refresh is unpublished. A sink may still keep its
             rows; see `JobInfo._should_replace`.
-        load_ms: The `PluginContext.load_time`, in Unix milliseconds. 0 stands for the time at which the job starts.
+        load_ms: The `InternalContext.load_time`, in Unix milliseconds. 0 stands for the time at which the job starts.
         bookmarks: The bookmark to leave for each stream. Only `collect copy` sets it, if its sink keeps bookmarks.
         is_mesh_upgraded: Whether the job may write the stored forms of protocol 8. It is true for every lease of a
             mesh, unless a steward of version 3.4.0 still waits for an older node. A command writes none of these forms.

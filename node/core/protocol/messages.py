@@ -9,7 +9,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from collect_node.plugin.nesting import NestedTooDeeply, check_packed_depth
+from collect_node._plugin.nesting import NestedTooDeeply, check_packed_depth
 from node.core.protocol.jobs import DoneReport, JobCounts, JobKey
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
 from node.core.protocol.wire import WireBundle, WireJob, WireReport

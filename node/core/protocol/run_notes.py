@@ -13,8 +13,8 @@ run warns of the difference.
 
 import json
 
+from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.grouping import group_pairs
-from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plurals import abbreviate_names
 from state.facts import Fields
 

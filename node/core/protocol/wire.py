@@ -12,9 +12,9 @@ from typing import Any, Literal, get_args
 import msgspec
 from msgspec.structs import asdict
 
+from collect_node._plugin.data import Token
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import Range, ShardPlan, Since
-from collect_node.plugin.data import Token
-from collect_node.plugin.faults import Fault
 from collect_node.schema.access import TenantPolicy
 from node.core.protocol.jobs import (
     BookmarkDraft,

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.jobs import JobKind, JobReport

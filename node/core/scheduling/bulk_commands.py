@@ -4,7 +4,7 @@ from array import array
 
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import TaskKey

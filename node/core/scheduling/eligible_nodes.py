@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol.jobs import NO_SINK_NODE

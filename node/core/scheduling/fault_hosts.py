@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.jobs import NO_SINK_NODE, FailedReport, JobReport, PlannedReport

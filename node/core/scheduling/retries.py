@@ -10,7 +10,7 @@ These attempts count like any other; see `avoidance`.
 
 from collections.abc import Sequence
 
-from collect_node.plugin.errors import PROXY_FAILED
+from collect_node._plugin.errors import PROXY_FAILED
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.protocol.jobs import FailedReport

@@ -4,9 +4,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import Notices
 from collect_node.plugin import Since
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.notices import Notices
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, JobKind, PlannedReport, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet

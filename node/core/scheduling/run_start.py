@@ -6,7 +6,8 @@ from typing import Any
 
 from msgspec import json, structs
 
-from collect_node.plugin import Range, ShardPlan, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import Range, ShardPlan
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import (

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from collect_node.plugin.errors import CONNECTION_CODES, PROXY_FAILED
+from collect_node._plugin.errors import CONNECTION_CODES, PROXY_FAILED
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.eligibility import find_secret_names

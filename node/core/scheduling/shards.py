@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from gossip.identity import NodeId
 from sharding.ownership import Token
 from state import facts as model

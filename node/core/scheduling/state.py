@@ -9,7 +9,7 @@ from types import MappingProxyType
 
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice

@@ -21,8 +21,8 @@ from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+from collect_node._plugin.ordering import advance_cursor
 from collect_node.plugin import Since
-from collect_node.plugin.ordering import advance_cursor
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import SNAPSHOT_LOST, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import OPEN_STATES, LiveShard, ShardSet

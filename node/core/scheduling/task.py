@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import ordering
+from collect_node._plugin import ordering
 from collect_node.schema.spec import NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns, find_past_runs

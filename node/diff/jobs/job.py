@@ -15,9 +15,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plugin import CollectError, Permanent, ShardPlan
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
 from collect_node.schema.losses import Loss

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.exact_json import to_json
 from collect_node.grouping import chunk_by_count, group_by
 from collect_node.plugin import Batch
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.exact_json import to_json
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
 from node.row_comparison.comparison import compare_batches

@@ -6,6 +6,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin import ordering
+from collect_node._plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
+from collect_node._plugin.notices import ARRAY_BOUNDS
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.types import INTEGER_RANGES
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -18,13 +24,7 @@ from collect_node.plugin import (
     Schema,
     Source,
     Stream,
-    ordering,
 )
-from collect_node.plugin.copies import ALL_ROWS, BATCH_RECORDS, CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.notices import ARRAY_BOUNDS
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.types import INTEGER_RANGES
-from collect_node.plugin.values import to_json_value
 from node.core.protocol.jobs import NO_STEP
 from node.diff.jobs.subject import Subject
 from node.diff.jobs.unknown_zone import explain_unknown_zone, find_converted_times

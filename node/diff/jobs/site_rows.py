@@ -11,8 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import RowSelection
 from collect_node.plugin import Batch, Permanent, Retryable
-from collect_node.plugin.copies import RowSelection
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
 from node.execution.host.job_info import decode_job_spec

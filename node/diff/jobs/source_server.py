@@ -11,9 +11,9 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import ALL_ROWS, RowSelection
+from collect_node._plugin.tables import rename_site_in_key
 from collect_node.plugin import Batch, Permanent, Retryable
-from collect_node.plugin.copies import ALL_ROWS, RowSelection
-from collect_node.plugin.tables import rename_site_in_key
 from node.core.protocol.jobs import JobReport
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject

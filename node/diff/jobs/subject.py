@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import TableState
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.changes import TableState
 from node.core.protocol.jobs import Job, JobKey
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask

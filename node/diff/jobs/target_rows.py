@@ -5,9 +5,9 @@ from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
+from collect_node._plugin.context import TARGET
+from collect_node._plugin.copies import RowSelection
 from collect_node.plugin import Batch, Permanent
-from collect_node.plugin.context import TARGET
-from collect_node.plugin.copies import RowSelection
 from node.core.protocol.jobs import Job
 from node.core.task_view import format_timestamp
 from node.diff.jobs.sides import StreamRows

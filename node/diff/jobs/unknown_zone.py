@@ -6,9 +6,9 @@ guess, equal times would count as changed, and a repair would shift them.
 
 from collections.abc import Collection, Sequence
 
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.time_zones import UTC, needs_conversion
 from collect_node.plugin import Batch, Columns, Permanent, Schema
-from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.time_zones import UTC, needs_conversion
 from node.row_comparison.results import RowDifference
 
 

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import ADDED_COLUMN
+from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import ShardPlan
-from collect_node.plugin.notices import ADDED_COLUMN
-from collect_node.plugin.tables import DELETED_AT
 from node.core.protocol.jobs import hash_position
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.rewinds import check_gaps, format_gap

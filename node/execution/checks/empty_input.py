@@ -9,8 +9,8 @@ whether there are rows to lose, so it also holds for a task without a history, s
 
 import contextlib
 
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Source, Verifiable
-from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts

@@ -3,9 +3,9 @@
 import math
 from typing import NamedTuple
 
+from collect_node._plugin.copies import CopyContext
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Comparable, Permanent, Verifiable
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.remedies import SetOption
 from collect_node.schema.spec import ErrorPolicy, TaskSpec
 from node.core.protocol.jobs import FAILED_TARGETS
 from node.execution.checks.empty_input import would_lose_rows

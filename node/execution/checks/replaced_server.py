@@ -3,8 +3,8 @@
 An append cannot read all rows again, so it keeps its cursor. That skips rows if the new server has lower values.
 """
 
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
-from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import hash_parts

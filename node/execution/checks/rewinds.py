@@ -16,9 +16,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import ordering
-from collect_node.plugin.notices import REWIND, Notice
-from collect_node.plugin.remedies import SetOption
+from collect_node._plugin import ordering
+from collect_node._plugin.notices import REWIND, Notice
+from collect_node._plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import SavedState

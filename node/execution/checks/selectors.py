@@ -1,6 +1,6 @@
 """Warns of a selector that matches nothing in any of the web pages of a task's targets. Some may lack a match."""
 
-from collect_node.plugin.remedies import Phrase
+from collect_node._plugin.remedies import Phrase
 from node.core.protocol.run_notes import MATCHED, TRIED
 from node.execution.checks.subjects import FinishedRun
 from state.facts import merge_fields

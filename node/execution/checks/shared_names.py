@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeContext
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, CollectContext, CollectRequest, FollowsLog, Permanent, Schema, ShardPlan, Source
-from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.spec import PluginTable
 from node.execution.host.binding import SINK, FieldUse, explain_missing_field, has_match, suggest_name
 from node.execution.host.job_info import list_table_transforms

@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform, types
-from collect_node.plugin.changes import (
+from collect_node._plugin import types
+from collect_node._plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
     LOG_POSITION,
@@ -33,10 +33,11 @@ from collect_node.plugin.changes import (
     UNCHANGED,
     Renames,
 )
-from collect_node.plugin.context import SITE, SOURCE_SITE
-from collect_node.plugin.data import EncodedRows, TransformNames, list_batch_fields
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import Rerun
+from collect_node._plugin.context import SITE, SOURCE_SITE
+from collect_node._plugin.data import EncodedRows, TransformNames, list_batch_fields
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import Rerun
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job

@@ -7,6 +7,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.data import is_reload_record
+from collect_node._plugin.exact_json import from_json, to_json
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -21,8 +23,6 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
 )
-from collect_node.plugin.data import is_reload_record
-from collect_node.plugin.exact_json import from_json, to_json
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, hash_position
 from node.execution.host import buffer_calls as calls

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeContext, TableRules
 from collect_node.plugin import Effect, Flushable, WritesFiles
-from collect_node.plugin.changes import ChangeContext, TableRules
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams

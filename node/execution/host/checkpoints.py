@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.remedies import Rerun
+from collect_node._plugin.runs import encode_position
 from collect_node.plugin import Batch, Checkpoint, Permanent, Position, Retryable
-from collect_node.plugin.remedies import Rerun
-from collect_node.plugin.runs import encode_position
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
+from collect_node._plugin.functions import MissingCode
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.functions import MissingCode
 from collect_node.schema.code import CODE_ID_PATTERN, CodeBundle
 from collect_node.schema.spec import PluginTable
 from node.spec.functions import ACCEPT_REMEDY, CODE_OFFER, SEND_REMEDY, format_sent_offer, get_function_name

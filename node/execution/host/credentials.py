@@ -8,8 +8,8 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from collect_node._plugin.local_faults import may_be_local
 from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
-from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from node.core.protocol.jobs import JobKind

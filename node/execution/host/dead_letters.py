@@ -18,6 +18,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.changes import TABLE
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
+from collect_node._plugin.nesting import NestedTooDeeply, check_value_depth
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -30,10 +34,6 @@ from collect_node.plugin import (
     Source,
     TableError,
 )
-from collect_node.plugin.changes import TABLE
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
-from collect_node.plugin.nesting import NestedTooDeeply, check_value_depth
-from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import DeadLetter, JobStep
 from node.execution.host.letter_masks import mask_reason

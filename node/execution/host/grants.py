@@ -10,9 +10,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.context import AwsKeys
+from collect_node._plugin.hosts import is_allowed_host
 from collect_node.plugin import Permanent
-from collect_node.plugin.context import AwsKeys
-from collect_node.plugin.hosts import is_allowed_host
 from node.config.credentials import CredentialsConfig
 from node.execution.host.environment import read_original_variables
 from node.spec.connections import Connection, list_endpoints, make_connection_key

@@ -8,8 +8,8 @@ from typing import Any, ClassVar, Generic, Self, cast, get_args
 
 import msgspec
 
+from collect_node._plugin.changes import SlotSize
 from collect_node.plugin import Erasure
-from collect_node.plugin.changes import SlotSize
 from node.calls import R_co
 from node.core.protocol.jobs import DoneReport, Job, JobKind
 

@@ -7,13 +7,14 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
-from collect_node.plugin.context import NO_SCOPE, SITE, TARGET, Scope
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.data import Bookmark
-from collect_node.plugin.faults import FULL_REFRESH
-from collect_node.plugin.remedies import Rerun
-from collect_node.plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, rename_site_in_key
+from collect_node._plugin.context import NO_SCOPE, SITE, TARGET, Scope
+from collect_node._plugin.copies import CopyContext
+from collect_node._plugin.data import Bookmark
+from collect_node._plugin.faults import FULL_REFRESH
+from collect_node._plugin.remedies import Rerun
+from collect_node._plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, rename_site_in_key
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import Permanent, RunSummary, SinkContext, Source, Transform
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
@@ -191,7 +192,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def job_name(self) -> str:
-        """The name that related jobs share as `PluginContext.job_name`, such as the name of their task batch.
+        """The name that related jobs share as `InternalContext.job_name`, such as the name of their task batch.
 
         It is "" for an unnamed task that runs only once and has no siblings. A command always has a job name.
         """

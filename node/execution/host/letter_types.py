@@ -19,8 +19,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.values import convert_value, infer_type, to_json_value
 from collect_node.plugin import JsonText, Record, Schema, Type
-from collect_node.plugin.values import convert_value, infer_type, to_json_value
 
 _Path = tuple[str | int, ...]
 _Types = tuple[Schema, tuple[tuple[_Path, str], ...]]

@@ -5,10 +5,10 @@ import threading
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin.context import WriteReport
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
-from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
+from collect_node._plugin.context import WriteReport
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
+from collect_node._plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
 from node.core.protocol.jobs import JobCounts, JobKind
 from node.core.protocol.run_notes import CHOICES, EMPTY, FILLED, TIMES
 from node.execution.host.job_info import JobInfo

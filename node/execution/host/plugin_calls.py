@@ -9,9 +9,9 @@ from typing import Any, Literal
 
 import msgspec
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.faults import NO_FAULT, Fault
 from collect_node.plugin import Retryable
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.schema.cluster import Lock, ResourceUse
 from collect_node.schema.spec import DEFAULT_PRIORITY
 from node.calls import Ask, Call, R, decode_call
@@ -59,7 +59,7 @@ class ReleaseLock(Call[Lock], name="lock.release"):
 
 
 class ReadCache(Call[dict[str, bytes]], name="cache.get"):
-    """Read entries from the cache of a tenant; see `collect_node.plugin.context.Cache.get`."""
+    """Read entries from the cache of a tenant; see `collect_node._plugin.context.Cache.get`."""
 
     tenant: str
     kind: str
@@ -68,7 +68,7 @@ class ReadCache(Call[dict[str, bytes]], name="cache.get"):
 
 
 class WriteCache(Call[None], name="cache.put"):
-    """Store entries in the cache of a tenant for `ttl` seconds; see `collect_node.plugin.context.Cache.put`."""
+    """Store entries in the cache of a tenant for `ttl` seconds; see `collect_node._plugin.context.Cache.put`."""
 
     tenant: str
     kind: str
@@ -240,7 +240,7 @@ class StoreRotation(Call[None], name="rotation.store"):
 
 
 class CheckRunReading(Call[bool], name="run.reading"):
-    """Ask whether a run is still reading its source; see `PluginContext.is_run_reading`. `task` and `run` are ids."""
+    """Ask whether a run is still reading its source; see `InternalContext.is_run_reading`. `task` and `run` are ids."""
 
     task: str
     run: str
@@ -279,7 +279,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
         copied_rows: The number of rows that the last run of each full copy has written.
         created_ms: The submission times that identify the task; see `TaskPast`.
         request: Identifies the copy in place of `created_ms`, if the two addresses of a `collect copy` are compared.
-        load_ms: The `PluginContext.load_time` of the last successful or partial run; 0 if it is unknown.
+        load_ms: The `InternalContext.load_time` of the last successful or partial run; 0 if it is unknown.
         sites: For a task with `sites`, the state at each site that runs it, by the name of the site.
 
     """

@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
+from collect_node._plugin.context import Metrics
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.context import Metrics
 from node.calls import Ask
 from node.clock import read_boottime
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock

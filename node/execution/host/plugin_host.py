@@ -5,9 +5,9 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from collect_node._plugin.context import Metrics, Network, Program
 from collect_node.platform import find_isolation_problem
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.context import Metrics, Network, Program
 from node.calls import Ask
 from node.core.protocol.jobs import Job
 from node.execution.host.code_store import CodeStore

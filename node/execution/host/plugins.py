@@ -9,6 +9,10 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from collect_node._plugin.changes import ChangeContext, TableState
+from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
+from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
+from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import (
     CollectContext,
     CollectRequest,
@@ -22,14 +26,10 @@ from collect_node.plugin import (
     ShardPlan,
     Since,
     Sink,
-    SinkTraits,
     Source,
     Transform,
     Verifiable,
 )
-from collect_node.plugin.changes import ChangeContext, TableState
-from collect_node.plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget
-from collect_node.plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
@@ -321,7 +321,7 @@ class JobPlugins:
         self._check_version("source", table)
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, self.budget, self.source_access)
         if "function" in self.info.spec.source:
-            context = msgspec.structs.replace(context, hides_values=hides_values(self.info.task_spec))
+            context = replace_internal(context, hides_values=hides_values(self.info.task_spec))
         if TRAITS[self.info.source].is_api or is_download(self.info.spec.source):
             context = self._add_http_settings(context)
 
@@ -346,9 +346,10 @@ class JobPlugins:
         """Tell a source what it needs to know of the task to send requests and to understand the responses."""
         info = self.info
         load_ms = info.job.load_ms
-        return msgspec.structs.replace(
+        if not info.counts_requests:
+            context = msgspec.structs.replace(context, budget=_UNLIMITED)
+        return replace_internal(
             context,
-            budget=context.budget if info.counts_requests else _UNLIMITED,
             task_key=self._get_names(info.spec).source_key,
             expects_one_record=info.spec.expect.records == 1,
             job_name=info.job_name,
@@ -488,7 +489,7 @@ class JobPlugins:
         context = self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
         sinks = self.info.spec.sink
         if table in sinks[1:]:  # the context has the zones of the first sink
-            context = msgspec.structs.replace(context, time_zones=self.get_time_zones(sinks.index(dict(table))))
+            context = replace_internal(context, time_zones=self.get_time_zones(sinks.index(dict(table))))
         return plugin_class, context
 
     async def create_transform(self, index: int, stream: str = "") -> Transform:
@@ -504,10 +505,10 @@ class JobPlugins:
         later = self._get_names(self.info.spec).transforms[index : len(self.info.spec.transform)]
         task_key, needs_source_key = _find_upsert_key(self.info, stream or self.info.stream_name)
         named = [step.get("function") for step in self.info.spec.transform]
-        functions = {name: folder for name, folder in context.functions.items() if name in named}
-        if context.sent_code:  # it needs no folder, but shares a thread with these functions
+        functions = {name: folder for name, folder in context.internal.functions.items() if name in named}
+        if context.internal.sent_code:  # it needs no folder, but shares a thread with these functions
             functions = dict.fromkeys(filter(None, named), "")
-        context = msgspec.structs.replace(
+        context = replace_internal(
             context,
             functions=functions,
             known_fields=select_source_fields(job.known),
@@ -518,7 +519,7 @@ class JobPlugins:
             needs_source_key=needs_source_key,
         )
         if table.get("where") or table.get("compute"):
-            context = msgspec.structs.replace(context, time_zone=await self.get_time_zones().find_expression_zone())
+            context = replace_internal(context, time_zone=await self.get_time_zones().find_expression_zone())
         if self.disposable_state and isinstance(transform, DisposesState):
             transform.confine_state(self.disposable_state)
         await transform.initialize(context)
@@ -674,11 +675,10 @@ class JobPlugins:
             sessions = self._host.ensure_proxy_sessions(context.network, proxy)
             context = msgspec.structs.replace(context, http=sessions.get_session)
 
-        return msgspec.structs.replace(
-            self.adopt_context(context, table["plugin"]),
-            options=options,
+        context = msgspec.structs.replace(self.adopt_context(context, table["plugin"]), options=options, budget=budget)
+        return replace_internal(
+            context,
             secrets=secrets,
-            budget=budget,
             replace_secret=functools.partial(self.credentials.replace_secret, table, task=self.notices.key.task),
             open_rotation=functools.partial(self._open_rotation, secrets),
         )
@@ -714,6 +714,26 @@ class JobPlugins:
         if ask is not None and self.notices.key.kind in _PLANNED:
             is_run_reading = self.is_run_reading or functools.partial(_check_run_reading, ask, self.notices.key)
 
+        internal = InternalContext(
+            connection_url="" if connection is None else connection.info.url,
+            password=grant.password,
+            aws_keys=grant.aws_keys,
+            aws_catalogs=grant.aws_catalogs,
+            read_only=self.info.job.tenant == UPSTREAM,
+            has_sibling_streams=bool(self.info.stream_name) or self.info.captures_changes,
+            named_streams=self.info.spec.streams,
+            max_download=max_download,
+            programs=host.programs,
+            functions=host.functions,
+            # Few plugins have code, so the others do not pay for a copy of their table.
+            sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
+            site=self.info.job.site,
+            task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
+            joins_targets=self.info.spec.has_one_result,
+            infers_times=TRAITS[self.info.source].is_api,
+            is_run_reading=is_run_reading,
+            time_zones=self.get_time_zones(),
+        )
         context = PluginContext(
             options=None,
             roots=host.roots,
@@ -724,30 +744,13 @@ class JobPlugins:
             http=http,
             network=network,
             isolated=isolated,
-            connection_url="" if connection is None else connection.info.url,
-            password=grant.password,
-            aws_keys=grant.aws_keys,
-            aws_catalogs=grant.aws_catalogs,
-            read_only=self.info.job.tenant == UPSTREAM,
-            has_sibling_streams=bool(self.info.stream_name) or self.info.captures_changes,
-            named_streams=self.info.spec.streams,
-            max_download=max_download,
             settings=settings,
             resources=resources,
             cache=cache,
-            programs=host.programs,
-            functions=host.functions,
-            # Few plugins have code, so the others do not pay for a copy of their table.
-            sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
             shared=None if self.info.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,
-            site=self.info.job.site,
-            task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
-            joins_targets=self.info.spec.has_one_result,
-            infers_times=TRAITS[self.info.source].is_api,
-            is_run_reading=is_run_reading,
-            time_zones=self.get_time_zones(),
+            internal=internal,
         )
         return PluginAccess(context, connection)
 
@@ -755,17 +758,21 @@ class JobPlugins:
         """Return a context in which all that the plugin logs, reports or locks belongs to this job."""
         notices = self.notices
         ask = self._host.ask
-        return msgspec.structs.replace(
-            context,
-            log=functools.partial(notices.log_masked_event, plugin),
-            alert=notices.raise_alert,
-            warn=notices.warn,
+        internal = msgspec.structs.replace(
+            context.internal,
             note=notices.add_plugin_note,
-            count_changed_values=notices.count_changed_values,
             report_schema_change=notices.report_schema_change,
             report_columns=notices.report_columns,
             report_times=notices.report_times,
             report_writes=notices.report_writes,
+        )
+        return msgspec.structs.replace(
+            context,
+            internal=internal,
+            log=functools.partial(notices.log_masked_event, plugin),
+            alert=notices.raise_alert,
+            warn=notices.warn,
+            count_changed_values=notices.count_changed_values,
             refresh=self.info.suggest_rerun(stream=self.info.stream_name),
             locks=None if ask is None else TaskLocks(ask, self.info.job.tenant, notices.describe_holder),
         )

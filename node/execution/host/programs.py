@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from collect_node.plugin.context import Program
-from collect_node.plugin.functions import InvalidFunction
+from collect_node._plugin.context import Program
+from collect_node._plugin.functions import InvalidFunction
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from node.execution.host.code_store import CodeStore
 from node.spec.effective import COMPONENTS_SUFFIX

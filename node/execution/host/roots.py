@@ -15,12 +15,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from collect_node.platform.files import NO_FOLLOW, lock_file, open_descriptor, sync_file, sync_folder
 from collect_node.platform.machine import read_machine_id
 from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from node.logs import get_logger
 from node.spec.model import DEFAULT_ROOT
 

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Callable
 
 import msgspec
 
+from collect_node._plugin.context import Successor
 from collect_node.plugin import Retryable
-from collect_node.plugin.context import Successor
 from node.calls import Ask
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import ReadRotation, StoreRotation

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.hosts import has_parent_segment, is_allowed_host, normalize_host
 from collect_node.plugin import Permanent
-from collect_node.plugin.hosts import has_parent_segment, is_allowed_host, normalize_host
 from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.context import Budget, Permit
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.context import Budget, Permit
 from collect_node.schema.spec import DEFAULT_PRIORITY
 from node.calls import Ask
 from node.clock import read_boottime

@@ -1,4 +1,4 @@
-"""Chooses the time zones in which a job writes its table; see `collect_node.plugin.time_zones`.
+"""Chooses the time zones in which a job writes its table; see `collect_node._plugin.time_zones`.
 
 A new table gets the zones of the servers, or the one that `data_timezone` states. They are recorded in the identity
 that the task stores in the sink, and from then on every job takes them from there. So a table never mixes two zones,
@@ -18,10 +18,18 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import FULL_REFRESH, Fault
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.time_zones import (
+    UTC,
+    UTC_ZONES,
+    TableZones,
+    TimeZones,
+    ZoneUse,
+    normalize_zone,
+    repeats_hours,
+)
 from collect_node.plugin import CollectError, Field, Permanent, Sink, SinkContent, SinkHistory, Source, Type, Verifiable
-from collect_node.plugin.faults import FULL_REFRESH, Fault
-from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.time_zones import UTC, UTC_ZONES, TableZones, TimeZones, ZoneUse, normalize_zone, repeats_hours
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node.plugin import CollectContext, Permanent, SinkHistory
-from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.schema.spec import PluginTable
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.host.loop import JobControl

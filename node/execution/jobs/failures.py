@@ -5,10 +5,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from collect_node._plugin.faults import NO_FAULT, Fault
+from collect_node._plugin.local_faults import may_be_local
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, RecordError, Retryable
-from collect_node.plugin.faults import NO_FAULT, Fault
-from collect_node.plugin.local_faults import may_be_local
-from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import NO_STEP, FailedReport, Job, JobStep, StoppedReport
 from node.execution.host.fallbacks import locate_error
 from node.execution.host.plugins import JobPlugins

@@ -7,10 +7,11 @@ for what keeps them from deleting. A target has no twin; see `node.targets.start
 import contextlib
 from typing import Any
 
-from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable, ordering, types
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.values import to_json_value
+from collect_node._plugin import ordering, types
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.values import to_json_value
+from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable
 from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
 from node.execution.host.job_info import JobInfo

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
+from collect_node._plugin.notices import merge_notices
 from collect_node.plugin import CollectError, Erasable, FollowsLog, Permanent, SinkContext, Verifiable
-from collect_node.plugin.notices import merge_notices
 from node.core.protocol.jobs import CONNECTION_TEST, HEALTH_CHECK, NO_STEP, JobCounts, JobReport, JobStep, PlannedReport
 from node.execution.host.job_calls import (
     DiscardRunJob,

@@ -7,6 +7,9 @@ from typing import Any, ClassVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.copies import CopyContext, RowSelection
+from collect_node._plugin.data import SinkContent, list_batch_fields
 from collect_node.plugin import (
     CollectContext,
     CollectError,
@@ -20,9 +23,6 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.copies import CopyContext, RowSelection
-from collect_node.plugin.data import SinkContent, list_batch_fields
 from node.core.protocol.jobs import BookmarkDraft, JobKind, JobStep
 from node.execution.checks.empty_input import refuse_empty_files
 from node.execution.host.change_rules import build_change_context, locate_change_sink

@@ -9,8 +9,8 @@ from typing import Protocol
 
 import msgspec
 
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import Permanent
-from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import NO_STEP, DoneReport, FailedReport, Job, JobKind, JobReport, JobStep, StoppedReport
 from node.execution.host.loop import JobControl, StopReason, current_job
 from node.execution.host.plugin_host import PluginHost

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import Notice
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
-from collect_node.plugin.notices import Notice
-from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import JobCounts
 from node.execution.host.job_info import JobInfo

@@ -11,9 +11,9 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_calls import JobCall
 from node.execution.host.job_info import JobInfo

@@ -11,6 +11,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import (
     Checkpoint,
     CollectError,
@@ -24,8 +27,6 @@ from collect_node.plugin import (
     Source,
     Verifiable,
 )
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan, JobStep
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
@@ -394,7 +395,7 @@ class RunPlanner:
         source.source_state = {}
         source.highest_cursor = None
         if isinstance(source, HasTimeZone):  # one source plans all streams, and each has the zones of its own table
-            source.context = replace(source.context, time_zones=plugins.get_time_zones())
+            source.context = replace_internal(source.context, time_zones=plugins.get_time_zones())
         hints = {**self._hints, **info.job.hints, "shard_bytes": choose_shard_bytes(info, self._sharded_streams)}
         request = replace(plugins.build_request(), hints=hints)
         if info.spec.limit:  # each shard counts only its own rows

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeContext
+from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Stream, Verifiable
-from collect_node.plugin.changes import ChangeContext
-from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey, JobKind

@@ -5,8 +5,8 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition
 from collect_node.plugin import CollectError, SinkHistory, Verifiable
-from collect_node.plugin.changes import ChangePosition
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import create_mask_cipher

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.remedies import KEEP_SLOT
 from collect_node.plugin import Checkpoint, Permanent, RunSummary, Sink, Verifiable
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.remedies import KEEP_SLOT
 from node.core.protocol.jobs import (
     NO_STEP,
     DoneReport,

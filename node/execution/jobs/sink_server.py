@@ -13,18 +13,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    Comparable,
-    PositionMoved,
-    Record,
-    RecordError,
-    RecordsRefused,
-    Sink,
-    SinkTraits,
-    TableError,
-)
-from collect_node.plugin.faults import FULL_REFRESH
+from collect_node._plugin.faults import FULL_REFRESH
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import Batch, Comparable, PositionMoved, Record, RecordError, RecordsRefused, Sink, TableError
 from node.core.protocol.jobs import FailedReport, JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins

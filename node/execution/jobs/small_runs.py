@@ -18,6 +18,8 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.data import list_batch_fields
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -32,9 +34,7 @@ from collect_node.plugin import (
     Transform,
     Verifiable,
     WritesFiles,
-    types,
 )
-from collect_node.plugin.data import list_batch_fields
 from node.core.protocol.jobs import SOURCE_FAILED_HINT, FixedPlan, JobCounts, JobKind
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run

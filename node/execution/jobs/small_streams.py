@@ -22,8 +22,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.ordering import advance_cursor
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Position, ShardPlan, Sink, Source
-from collect_node.plugin.ordering import advance_cursor
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
 from node.execution.host.job_info import JobInfo

@@ -10,7 +10,8 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node.plugin import Source, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import Source
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.checks.replaced_server import needs_server_id
@@ -81,7 +82,7 @@ async def _draft_for_source(
     if is_piped:
         options |= {"path": "", "folder": ""}
     elif function := get_function_name(table):
-        options["function"] = locate_function(function, source.context.functions)
+        options["function"] = locate_function(function, source.context.internal.functions)
     elif "path" in options and "://" not in str(options["path"]):
         # A link keeps its name, because it may lead to another file each day.
         root, relative = split_path(str(options["path"]))
@@ -136,7 +137,7 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
 
 def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
     is_http = str(table.get("url") or table.get("path")).startswith(("http://", "https://"))
-    account = [sorted(source.context.secrets), table.get("headers"), table.get("auth")]
+    account = [sorted(source.context.internal.secrets), table.get("headers"), table.get("auth")]
     if not ((is_http or get_traits(table).runs_program or get_function_name(table)) and any(account)):
         return ""
     return hashlib.pbkdf2_hmac("sha256", hash_parts(account).encode(), salt.encode(), _ITERATIONS).hex()

@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import BATCH_RECORDS
+from collect_node._plugin.data import list_batch_fields
 from collect_node.plugin import Batch, CollectContext, Columns, Permanent, Source
-from collect_node.plugin.copies import BATCH_RECORDS
-from collect_node.plugin.data import list_batch_fields
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.traced_transforms import TracedTransforms, narrow_batch

@@ -8,8 +8,8 @@ import contextlib
 from collections.abc import Collection, Iterator
 from urllib.parse import unquote
 
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import CollectError
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugins import JobPlugins
 from node.spec import streams

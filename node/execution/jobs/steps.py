@@ -4,8 +4,8 @@ import asyncio
 import re
 from collections.abc import Callable
 
+from collect_node._plugin.time_zones import normalize_zone
 from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
-from collect_node.plugin.time_zones import normalize_zone
 from collect_node.schema.spec import StepSpec
 from node.core.protocol.jobs import JobReport, ProgressReport, StepsInput
 from node.error_summary import OUTPUT_SEPARATOR

@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.changes import ChangeContext
+from collect_node._plugin.data import SelectorMatches
+from collect_node._plugin.text_times import INSTANT_KINDS, infer_time_type
+from collect_node._plugin.values import infer_type
 from collect_node.plugin import CollectContext, Field, FollowsLog, Permanent, Record, Schema, ShardPlan, Source
-from collect_node.plugin.changes import ChangeContext
-from collect_node.plugin.data import SelectorMatches
-from collect_node.plugin.text_times import INSTANT_KINDS, infer_time_type
-from collect_node.plugin.values import infer_type
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import NO_STEP

@@ -1,6 +1,6 @@
 """Builds the bookmark that a run of `collect copy` leaves in its sink, and reads its state back.
 
-Only a job with `Job.bookmarks` leaves one. See `collect_node.plugin.bookmarks` for the part of the sink.
+Only a job with `Job.bookmarks` leaves one. See `collect_node._plugin.bookmarks` for the part of the sink.
 
 Invariant: a cursor or a source state that may hold a hidden value is encrypted with the `mask_key`, or left out.
 """
@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.data import Bookmark
+from collect_node._plugin.ordering import advance_cursor
+from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import Checkpoint, CollectError, SinkHistory
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.data import Bookmark
-from collect_node.plugin.ordering import advance_cursor
-from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import DISMISS_REJECTED, TaskSpec
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job, JobKind

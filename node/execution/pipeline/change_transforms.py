@@ -23,8 +23,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
-from collect_node.plugin.changes import (
+from collect_node._plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
     LOG_POSITION,
@@ -35,9 +34,10 @@ from collect_node.plugin.changes import (
     UNCHANGED,
     ChangeStep,
 )
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.remedies import SET_KEY
-from collect_node.plugin.types import NULL
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.remedies import SET_KEY
+from collect_node._plugin.types import NULL
+from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
 from node.core.protocol.jobs import JobStep
 from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters

@@ -2,11 +2,12 @@
 
 from typing import Any
 
-from collect_node.plugin import Sink, ordering
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.text_times import INSTANT_KINDS, has_zone
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.values import to_json_value
+from collect_node._plugin import ordering
+from collect_node._plugin.copies import CopyContext
+from collect_node._plugin.text_times import INSTANT_KINDS, has_zone
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.values import to_json_value
+from collect_node.plugin import Sink
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import TracksNewestRows
 

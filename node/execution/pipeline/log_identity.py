@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.base import Plugin
+from collect_node._plugin.base import Plugin
 from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import create_mask_cipher, hash_parts

@@ -16,9 +16,10 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Permanent, ordering
-from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.spelling import spell_like
+from collect_node._plugin import ordering
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.spelling import spell_like
+from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
 from node.core.starts.answers import StartReason, TableStart
 from node.core.starts.inputs import NewestRows, RowLoss

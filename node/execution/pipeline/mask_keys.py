@@ -23,8 +23,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import FULL_REFRESH
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
-from collect_node.plugin.faults import FULL_REFRESH
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_info import JobInfo, UsedKey
 from node.execution.host.plugins import JobPlugins

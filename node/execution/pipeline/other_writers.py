@@ -11,9 +11,9 @@ A job that shares the table must hash with the same mask keys as the tasks befor
 import dataclasses
 from collections.abc import Mapping, Sequence
 
+from collect_node._plugin.notices import Notice
+from collect_node._plugin.tables import MAX_LISTED_WRITERS
 from collect_node.plugin import Permanent, SinkHistory, Verifiable, WritesFiles
-from collect_node.plugin.notices import Notice
-from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins

@@ -1,7 +1,7 @@
 """Names the other task in the refusal of a sink, which knows only its id. A task of another tenant stays unnamed."""
 
+from collect_node._plugin.tables import OwnedByTask
 from collect_node.plugin import CollectError, Verifiable
-from collect_node.plugin.tables import OwnedByTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.other_writers import read_all_writers
 from node.execution.pipeline.task_identity import decode_identity

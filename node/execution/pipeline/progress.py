@@ -9,9 +9,9 @@ from typing import Any, TypedDict
 
 import msgspec
 
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.ordering import is_text_cursor, resume_maximum
 from collect_node.plugin import Batch, Checkpoint, Dropped, Permanent, Position, Record, Retryable
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import (
     DeadLetter,

@@ -16,7 +16,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Comparable, Sink, SinkHistory, Verifiable, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import Comparable, Sink, SinkHistory, Verifiable
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance

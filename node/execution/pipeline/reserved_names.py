@@ -4,9 +4,9 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.tables import RESERVED_NAME, rename_reserved_field
 from collect_node.plugin import Batch, Columns, Schema
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.tables import RESERVED_NAME, rename_reserved_field
 from node.execution.host.plugins import JobPlugins
 
 

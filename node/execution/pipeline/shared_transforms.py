@@ -108,8 +108,8 @@ class SharedTransforms:
 def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a value, not a mode
     """Return all that the results of a transform depend on. Its options include the value of a mask key."""
     context = transform.context
-    run = (context.run, context.load_time) if reads_clock else None
-    return type(transform), msgspec.json.encode(context.options), context.time_zone, run
+    run = (context.internal.run, context.internal.load_time) if reads_clock else None
+    return type(transform), msgspec.json.encode(context.options), context.internal.time_zone, run
 
 
 _NO_LETTERS = DeadLetters("", secrets=set())

@@ -14,10 +14,10 @@ from collections.abc import Mapping
 
 import msgspec
 
+from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.copies import CopyContext
+from collect_node._plugin.data import SinkContent
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
-from collect_node.plugin.bookmarks import decode_bookmarks
-from collect_node.plugin.copies import CopyContext
-from collect_node.plugin.data import SinkContent
 from node.core.protocol.jobs import Job, JobKind, TaskPast, hash_position
 from node.core.starts.answers import StartAction, TableStart
 from node.core.starts.decide import decide_start

@@ -3,9 +3,9 @@
 import datetime as dt
 from dataclasses import dataclass
 
+from collect_node._plugin.bookmarks import CURSOR_MOVED
+from collect_node._plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
 from collect_node.plugin import Permanent, WritesFiles
-from collect_node.plugin.bookmarks import CURSOR_MOVED
-from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
 from node.core.protocol.jobs import REGION_UNREACHABLE, Job
 from node.core.starts.answers import Acceptance, StartReason, TableStart
 from node.execution.host.job_info import JobInfo

@@ -10,8 +10,8 @@ from typing import Literal
 
 import msgspec
 
+from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node.plugin import Permanent, SinkHistory, Verifiable
-from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
 from node.core.starts.inputs import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkInputs

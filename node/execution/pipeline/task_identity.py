@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import TaskPast
 from node.execution.host.job_info import JobInfo

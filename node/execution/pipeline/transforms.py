@@ -7,9 +7,9 @@ from typing import TypeVar
 
 import msgspec
 
+from collect_node._plugin.data import EncodedRows, list_batch_fields
+from collect_node._plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
-from collect_node.plugin.data import EncodedRows, list_batch_fields
-from collect_node.plugin.duplicate_keys import report_duplicate_keys
 from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.binding import SINK
 from node.execution.host.change_rules import reshapes_rows

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import PREVIOUS_KEY, UNCHANGED
+from collect_node._plugin.context import SITE
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.errors import LogAhead
+from collect_node._plugin.tables import is_site_field, rename_reserved_field
 from collect_node.plugin import Batch, Permanent, Record, Schema
-from collect_node.plugin.changes import PREVIOUS_KEY, UNCHANGED
-from collect_node.plugin.context import SITE
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.errors import LogAhead
-from collect_node.plugin.tables import is_site_field, rename_reserved_field
 from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields

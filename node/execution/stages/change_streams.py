@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
+from collect_node._plugin.errors import SHARED_CODES
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, TableError
-from collect_node.plugin.errors import SHARED_CODES
 from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.pipeline.owner_names import insert_owner_name

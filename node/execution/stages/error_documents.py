@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, Record, Rejected
-from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records

@@ -19,10 +19,10 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.values import to_json_value
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import read_sink_history

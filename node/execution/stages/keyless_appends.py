@@ -1,8 +1,8 @@
 """The stage that warns if an incremental run appends to a database only because its source cannot tell a key."""
 
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Batch
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.remedies import Phrase
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
 from node.spec.streams import knows_keys

@@ -8,10 +8,10 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
+from collect_node._plugin.copies import ALL_ROWS, CopyContext
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, Comparable, Permanent
-from collect_node.plugin.copies import ALL_ROWS, CopyContext
-from collect_node.plugin.data import list_batch_fields
-from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records

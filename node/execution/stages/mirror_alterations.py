@@ -7,8 +7,8 @@ names anew and hold back what a mask might miss.
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import Alteration
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import Alteration
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sinks import ShardSinks

@@ -17,10 +17,10 @@ import operator
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
+from collect_node._plugin.changes import CHANGE, RowCount, TableState
+from collect_node._plugin.copies import ALL_ROWS, CopyContext
+from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import Batch, Comparable, Permanent
-from collect_node.plugin.changes import CHANGE, RowCount, TableState
-from collect_node.plugin.copies import ALL_ROWS, CopyContext
-from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.job_info import JobInfo

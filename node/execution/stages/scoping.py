@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import PREVIOUS_KEY
+from collect_node._plugin.context import Scope
+from collect_node._plugin.data import list_batch_fields
 from collect_node.plugin import Batch, CollectContext, Columns, Field, Permanent, Schema
-from collect_node.plugin.changes import PREVIOUS_KEY
-from collect_node.plugin.context import Scope
-from collect_node.plugin.data import list_batch_fields
 from node.execution.pipeline.stage import Stage
 from plugins.shared.tables.scopes import add_scope_to_key, get_scope_type, is_scope_field
 

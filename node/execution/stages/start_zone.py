@@ -2,8 +2,8 @@
 
 import datetime as dt
 
+from collect_node._plugin.time_zones import UTC, load_zone, normalize_zone, to_local_time
 from collect_node.plugin import Batch
-from collect_node.plugin.time_zones import UTC, load_zone, normalize_zone, to_local_time
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
 from plugins.capabilities import HasTimeZone

@@ -13,8 +13,8 @@ import traceback
 from collections.abc import Callable, Mapping
 from types import FrameType
 
+from collect_node._plugin.blocking import cancelled_calls, locate_plugin_line
 from collect_node.plugin import Plugin
-from collect_node.plugin.blocking import cancelled_calls, locate_plugin_line
 from node.execution.host.loop import current_job
 from node.execution.workers.watchdog import UNRESPONSIVE_AFTER, OverdueCall
 from plugins.registry import list_plugin_packages

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from collect_node._plugin.remedies import wording
 from collect_node.plugin import Retryable
-from collect_node.plugin.remedies import wording
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask

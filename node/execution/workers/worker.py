@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, cast
 
+from collect_node._plugin.remedies import TASK_WORDING, wording
 from collect_node.platform.loops import connect_socket, run_loop
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
 from collect_node.platform.sockets import inherit_socket
-from collect_node.plugin.remedies import TASK_WORDING, wording
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, is_plain_success
 from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables, read_original_variables

@@ -16,7 +16,7 @@ from typing import Any, cast
 
 import msgspec
 
-from collect_node.plugin.nesting import MAX_REPORT_DEPTH, check_packed_depth
+from collect_node._plugin.nesting import MAX_REPORT_DEPTH, check_packed_depth
 from node.calls import Ask, Call, R, decode_call
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
@@ -40,7 +40,7 @@ class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
         secrets: The folder of the secrets, if the node has one.
         network: The arguments of `NetworkRules`.
         data_keys: The keys with which the files of the secrets are encrypted.
-        wording: The phrases in which the node's process words its remedies; see `collect_node.plugin.remedies`.
+        wording: The phrases in which the node's process words its remedies; see `collect_node._plugin.remedies`.
         outside_plugins: The outside plugins that all jobs of this worker use, each as "kind:name".
 
     """

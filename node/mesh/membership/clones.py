@@ -20,8 +20,8 @@ from pathlib import Path
 
 import zmq
 
+from collect_node._plugin.hosts import is_loopback
 from collect_node.platform.files import path_exists
-from collect_node.plugin.hosts import is_loopback
 from node.address import get_host, list_local_addresses
 from node.clock import read_boottime
 from node.files import CannotStart

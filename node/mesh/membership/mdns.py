@@ -24,7 +24,7 @@ from zeroconf import Error as ZeroconfError
 from zeroconf import InterfaceChoice, IPVersion, NonUniqueNameException, ServiceInfo, ServiceStateChange, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from collect_node.plugin.hosts import is_loopback
+from collect_node._plugin.hosts import is_loopback
 from gossip.identity import NodeId
 from node.address import LOOPBACK, BadAddress, list_local_addresses, split_address
 from node.logs import get_logger

@@ -15,8 +15,8 @@ from typing import Any, assert_never
 
 import msgspec
 
+from collect_node._plugin.hosts import is_loopback
 from collect_node.platform.files import path_exists
-from collect_node.plugin.hosts import is_loopback
 from gossip.config import SwimConfig
 from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Left, Readmit, Received, Send, Tick
 from gossip.identity import Boot, NodeId

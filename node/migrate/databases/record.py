@@ -9,8 +9,8 @@ from typing import Literal, Self
 
 import msgspec
 
+from collect_node._plugin.changes import ChangePosition
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangePosition
 from node.migrate.structure.plan import Finding, StructurePlan
 from plugins.sql.database import PLACEHOLDER, Database
 

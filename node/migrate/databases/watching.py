@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.changes import CHANGE, ChangePosition, TableState
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import CollectContext, Permanent, Record, Rejected
-from collect_node.plugin.changes import CHANGE, ChangePosition, TableState
-from collect_node.plugin.exact_json import to_json
-from collect_node.plugin.values import to_json_value
 from node.migrate.databases.record import is_postgresql
 from plugins.changes.log import CatalogChange, Change, Commit, LogSource
 from plugins.mysql.position import BinlogPosition

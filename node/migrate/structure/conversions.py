@@ -24,11 +24,11 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Field, PluginOptions, Record, Rejected, Transform, Type, times, types
-from collect_node.plugin.data import TransformNames
-from collect_node.plugin.text_times import has_zone
-from collect_node.plugin.time_zones import UTC, find_clock_change, to_instant, to_local_time
-from collect_node.plugin.values import (
+from collect_node._plugin import times, types
+from collect_node._plugin.data import TransformNames
+from collect_node._plugin.text_times import has_zone
+from collect_node._plugin.time_zones import UTC, find_clock_change, to_instant, to_local_time
+from collect_node._plugin.values import (
     EXACT_CONTEXT,
     ZERO_DATE,
     build_converter,
@@ -36,6 +36,7 @@ from collect_node.plugin.values import (
     convert_value,
     is_special_number,
 )
+from collect_node.plugin import Batch, Columns, Field, PluginOptions, Record, Rejected, Transform, Type
 from node.migrate.structure.plan import Conversion, ValueFinding
 from node.migrate.structure.value_changes import TIME_OFFSET
 from plugins.sql.coercion import list_arguments
@@ -433,7 +434,7 @@ def _replace_columns(
     """Keep Arrow columns, which load much faster. None: there are none, or a value is special."""
     if not isinstance(records, Columns):
         return None
-    from collect_node.plugin.arrow import build_array
+    from collect_node._plugin.arrow import build_array
 
     table = records.table
     for name, values in columns.items():

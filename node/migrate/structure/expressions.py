@@ -9,7 +9,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from collect_node.plugin import Type, types
+from collect_node._plugin import types
+from collect_node.plugin import Type
 from node.migrate.structure.quoting import quote_text
 from plugins.sql.tokens import NotUnderstood, Token, TokenReader, split_commas
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Sequence
 
-from collect_node.plugin.remedies import Phrase
+from collect_node._plugin.remedies import Phrase
 from node.migrate.structure.emoji import restore_defaults, restore_members
 from node.migrate.structure.inventory import Inventory, is_own_table, take_inventory
 from node.migrate.structure.plan import Finding, StructurePlan

@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Permanent
-from collect_node.plugin.time_zones import UTC
 from node.migrate.structure.catalog import read_catalog
 from node.migrate.structure.inventory import Inventory, choose_schema, quote_table
 from node.migrate.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion

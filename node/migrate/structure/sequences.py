@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from collect_node.plugin.types import INTEGER_RANGES
+from collect_node._plugin.types import INTEGER_RANGES
 from node.migrate.structure.inventory import choose_schema, quote_table
 from node.migrate.structure.plan import SequencePair, StructurePlan
 from node.migrate.structure.quoting import quote_text

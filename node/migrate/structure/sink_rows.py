@@ -17,8 +17,8 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.grouping import chunk_by_count
-from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plurals import format_count
 from node.migrate.structure.inventory import choose_schema, quote_table
 from node.migrate.structure.plan import Finding, TablePair, format_exclusion

@@ -10,8 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Type, types
-from collect_node.plugin.values import ZERO_DATE
+from collect_node._plugin import types
+from collect_node._plugin.values import ZERO_DATE
+from collect_node.plugin import Field, Type
 from node.migrate.structure.inventory import Inventory
 from node.migrate.structure.parsing import (
     ParsedField,

@@ -10,8 +10,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from collect_node._plugin.duplicate_keys import has_duplicate_keys
 from collect_node.plugin import Field
-from collect_node.plugin.duplicate_keys import has_duplicate_keys
 from node.migrate.structure.plan import ValueFinding
 from plugins.sql.database import Database
 

@@ -12,9 +12,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Field, Type, types
-from collect_node.plugin.evolution import convert_column, holds_plain_text, parse_json_texts
-from collect_node.plugin.values import ZERO_DATE, convert_value, has_python_form
+from collect_node._plugin import types
+from collect_node._plugin.evolution import convert_column, holds_plain_text, parse_json_texts
+from collect_node._plugin.values import ZERO_DATE, convert_value, has_python_form
+from collect_node.plugin import Field, Type
 from node.migrate.structure.conversions import UNITS, ValueConverter, choose_conversion, holds_type
 from node.migrate.structure.inventory import choose_schema
 from node.migrate.structure.plan import Conversion, Finding, ValueFinding

@@ -18,7 +18,7 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from collect_node.plugin.hosts import is_loopback
+from collect_node._plugin.hosts import is_loopback
 from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import SecretField, Setting

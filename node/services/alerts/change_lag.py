@@ -8,8 +8,8 @@ import contextlib
 import shlex
 from collections.abc import Iterator
 
+from collect_node._plugin.faults import name_host
 from collect_node.plugin import Source
-from collect_node.plugin.faults import name_host
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.tasks import ChangeStatus

@@ -16,8 +16,8 @@ import uuid
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.faults import Fault
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId

@@ -3,7 +3,7 @@
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import name_host, name_hosts, split_remedy
+from collect_node._plugin.faults import name_host, name_hosts, split_remedy
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern

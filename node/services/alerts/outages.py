@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from collect_node.plugin.faults import REMEDY_SEPARATOR, Fault
+from collect_node._plugin.faults import REMEDY_SEPARATOR, Fault
 from collect_node.schema.alerts import AlertExample
 from node.core.outage_view import describe_outage
 from node.core.scheduling.outages import Outage, Outages

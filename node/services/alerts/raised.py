@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import TABLE_STOPPED, Fault
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.faults import TABLE_STOPPED, Fault
 from collect_node.schema.alerts import AlertExample
 from node.calls import AlertTenant, NoteAssignedAlert, handles
 from node.clock import read_boottime, read_wall_ms

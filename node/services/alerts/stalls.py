@@ -16,7 +16,7 @@ The times are kept in memory, so they start again when a task moves to another s
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.alerts import AlertExample
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from pyroaring import BitMap
 
+from collect_node._plugin.faults import Fault, name_host
+from collect_node._plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.grouping import group_by
-from collect_node.plugin.faults import Fault, name_host
-from collect_node.plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
 from node.core.change_view import find_change_position

@@ -11,9 +11,9 @@ from itertools import chain
 
 import msgspec
 
+from collect_node._plugin.exact_json import to_text
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Erasure, Source
-from collect_node.plugin.exact_json import to_text
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import MemberState

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import NO_FAULT, name_hosts
 from collect_node.grouping import group_pairs
-from collect_node.plugin.faults import NO_FAULT, name_hosts
 from collect_node.schema.connections import ConnectionAttempt, ConnectionInfo, ConnectionTest
 from collect_node.schema.tasks import Problem
 from gossip.identity import NodeId

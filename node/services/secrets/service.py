@@ -11,8 +11,8 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node._plugin.hosts import InvalidHost, normalize_host
 from collect_node.grouping import group_pairs
-from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.schema.access import Secret, SecretChange, TenantPolicy
 from node.api.context import Caller, record_change
 from node.api.request import read_typed_body

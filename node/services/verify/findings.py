@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, NotRequired, TypedDict
 
+from collect_node._plugin.data import FolderReport
+from collect_node._plugin.faults import UNLISTED_FILE
 from collect_node.plugin import Permanent
-from collect_node.plugin.data import FolderReport
-from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId

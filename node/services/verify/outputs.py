@@ -8,9 +8,9 @@ from typing import NotRequired, TypedDict
 
 import msgspec
 
+from collect_node._plugin.data import FolderReport
+from collect_node._plugin.tree import OutsideRoot
 from collect_node.plugin import Permanent
-from collect_node.plugin.data import FolderReport
-from collect_node.plugin.tree import OutsideRoot
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
 from node.calls import Call, handles

@@ -5,8 +5,8 @@ A site cannot read the sink, so the receiver counts. The counts are part of the 
 
 from collections.abc import Callable, Collection
 
+from collect_node._plugin.changes import TableState
 from collect_node.plugin import Batch, blame_table
-from collect_node.plugin.changes import TableState
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.mirror_counts import MirrorCounts
 from node.remote.deliveries import Head

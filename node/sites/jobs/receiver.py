@@ -10,6 +10,7 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import (
     Checkpoint,
     Effect,
@@ -25,7 +26,6 @@ from collect_node.plugin import (
     TableError,
     Verifiable,
 )
-from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import NO_STEP, DeadLetter, JobReport, JobStep
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters

@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
+from collect_node._plugin.context import SITE, SOURCE_SITE, Scope
+from collect_node._plugin.types import NESTED_KINDS, parse_type
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema
-from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
-from collect_node.plugin.context import SITE, SOURCE_SITE, Scope
-from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.execution.stages.scoping import add_scope
 from node.remote.deliveries import SiteRun

@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from collect_node._plugin.data import is_reload_record
 from collect_node.plugin import Batch
-from collect_node.plugin.data import is_reload_record
 from node.remote.deliveries import StoppedTable
 
 MAX_REASONS = 5

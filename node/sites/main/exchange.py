@@ -20,7 +20,7 @@ import msgspec
 from aiohttp import web
 from msgspec.structs import replace
 
-from collect_node.plugin.nesting import MAX_MESSAGE_DEPTH, check_json_depth
+from collect_node._plugin.nesting import MAX_MESSAGE_DEPTH, check_json_depth
 from collect_node.schema.sites import (
     ENROLL_PATH,
     SITE_PROTOCOL,

@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
-from collect_node.plugin.hosts import is_loopback
+from collect_node._plugin.hosts import is_loopback
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import SITE_PROTOCOL, Site, SiteInvitation
 from collect_node.schema.spec import Name

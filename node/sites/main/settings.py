@@ -5,7 +5,7 @@ from urllib.parse import urlsplit
 
 from msgspec import Meta
 
-from collect_node.plugin.hosts import InvalidHost, parse_hosts
+from collect_node._plugin.hosts import InvalidHost, parse_hosts
 from collect_node.schema.spec import Bytes, PerSecond, Timeout
 from node.config.setting import Setting
 

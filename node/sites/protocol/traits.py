@@ -2,7 +2,8 @@
 
 import msgspec
 
-from collect_node.plugin import Flushable, RoutesChanges, SinkTraits, WritesFiles
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import Flushable, RoutesChanges, WritesFiles
 from collect_node.schema.sites import AssignedSink, Assignment
 from collect_node.schema.spec import PluginTable
 from node.spec.effective import deletes_rows, keeps_rows

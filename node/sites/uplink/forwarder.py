@@ -19,9 +19,9 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.exact_json import from_json
 from collect_node.plugin import Source
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.exact_json import from_json
 from collect_node.schema.sites import Assignment, Backlog
 from collect_node.schema.spec import TaskSpec
 from node.calls import handles

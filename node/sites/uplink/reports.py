@@ -10,8 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import Source
-from collect_node.plugin.faults import (
+from collect_node._plugin.faults import (
     BELOW_CURSOR,
     CHANGED_LATER,
     CHANGES_LOST,
@@ -21,8 +20,9 @@ from collect_node.plugin.faults import (
     UNFINISHED_LINE,
     Fault,
 )
-from collect_node.plugin.notices import REWIND, Notice
-from collect_node.plugin.remedies import Rerun
+from collect_node._plugin.notices import REWIND, Notice
+from collect_node._plugin.remedies import Rerun
+from collect_node.plugin import Source
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
 from collect_node.schema.tasks import QUARANTINED, ChangeTable, ErrorEntry, Run, Task

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 
 import msgspec
 
+from collect_node._plugin.context import Cache
+from collect_node._plugin.remedies import Phrase
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Retryable, ShardPlan
-from collect_node.plugin.context import Cache
-from collect_node.plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable
 from node.spec.targets import Target, format_shard_key
 from node.targets.lists import find_host

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 from pyroaring import BitMap
 
+from collect_node._plugin.context import NO_CACHE, TARGET
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -29,7 +30,6 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from collect_node.plugin.context import NO_CACHE, TARGET
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.core.scheduling.run_start import SHARDS_PER_NODE

@@ -17,9 +17,9 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import IO, Any
 
+from collect_node._plugin.nesting import NestedTooDeeply
+from collect_node._plugin.options import require_package
 from collect_node.plugin import CollectContext, CollectError, Permanent, Schema
-from collect_node.plugin.nesting import NestedTooDeeply
-from collect_node.plugin.options import require_package
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
 from plugins.files.reading.lines import build_boundaries, split_evenly

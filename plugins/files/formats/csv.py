@@ -22,6 +22,12 @@ from typing import IO, Annotated, Any, Literal, cast
 
 import msgspec
 
+from collect_node._plugin import types
+from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node._plugin.evolution import MAX_FIELDS
+from collect_node._plugin.exact_json import FLOAT_DIGITS, to_text
+from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.values import convert_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -34,13 +40,7 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
     Type,
-    types,
 )
-from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.evolution import MAX_FIELDS
-from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
-from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.values import convert_value
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import MAX_FIELD_CHARS, CsvReader
 from plugins.files.reading.casts import build_declared_cast, declare_fields
@@ -193,7 +193,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
         if self._is_provisional or not self.columns:
             self.columns = self._choose_columns(batch)
             self._is_provisional = False
-        elif self.context.joins_targets and not self.options.columns:
+        elif self.context.internal.joins_targets and not self.options.columns:
             self._add_late_columns(batch)
 
         declared = (field for field in batch.schema.fields if field.native or not field.inferred)

@@ -8,9 +8,9 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
-from collect_node.plugin import ordering
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.tables import check_type_names
+from collect_node._plugin import ordering
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.tables import check_type_names
 from plugins.files.reading.casts import get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin.options import InvalidOption
+from collect_node._plugin.options import InvalidOption
 from plugins.files.formats.csv_dialect import (
     DELIMITERS,
     CsvDialect,

@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, ordering, parse_type, types
-from collect_node.plugin.remedies import SetOption
+from collect_node._plugin import ordering, types
+from collect_node._plugin.remedies import SetOption
+from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, parse_type
 from collect_node.plurals import format_count
 from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions

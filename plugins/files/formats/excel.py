@@ -21,6 +21,11 @@ from typing import IO, Annotated, Any
 
 from msgspec.structs import asdict, replace
 
+from collect_node._plugin import types
+from collect_node._plugin.options import InvalidOption, require_package
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.tree import is_pattern
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -32,12 +37,7 @@ from collect_node.plugin import (
     Stream,
     Type,
     about,
-    types,
 )
-from collect_node.plugin.options import InvalidOption, require_package
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import is_pattern
-from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from plugins.files.formats import excel_process
 from plugins.files.formats.csv_dialect import DELIMITERS

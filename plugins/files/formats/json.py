@@ -14,13 +14,13 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
+from collect_node._plugin.duplicate_keys import has_all_members, has_duplicate_keys
+from collect_node._plugin.exact_json import from_json, has_long_numbers, parse_exact_number
+from collect_node._plugin.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
+from collect_node._plugin.options import about
+from collect_node._plugin.ordering import get_column
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Record, Rejected
-from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
-from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
-from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
-from collect_node.plugin.options import about
-from collect_node.plugin.ordering import get_column
-from collect_node.plugin.remedies import SetOption
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment

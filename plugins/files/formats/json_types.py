@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from typing import Annotated, Any
 
-from collect_node.plugin import CollectContext, Record, Rejected, Schema, about, ordering
-from collect_node.plugin.tables import check_type_names
+from collect_node._plugin import ordering
+from collect_node._plugin.tables import check_type_names
+from collect_node.plugin import CollectContext, Record, Rejected, Schema, about
 from plugins.files.reading.casts import Cast, build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.source import FileOptions, ReadResult, SegmentReader
 from plugins.shared.reading.selection import choose_layout

@@ -13,6 +13,12 @@ from typing import IO, TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node._plugin.data import OutputFiles
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.options import about
+from collect_node._plugin.tables import check_type_names
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -24,13 +30,7 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
     Type,
-    types,
 )
-from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.data import OutputFiles
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.options import about
-from collect_node.plugin.tables import check_type_names
 from plugins.files.formats import parquet_columns
 from plugins.files.outputs import remove_work_folders
 from plugins.files.stores.store import FileStore, NewFile
@@ -128,7 +128,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
-        if self.context.joins_targets:
+        if self.context.internal.joins_targets:
             self._is_guessed = self._is_guessed_by_targets
         self._start_schema(replaces=context.replaces)
         return checkpoint
@@ -156,14 +156,14 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         published = self._read_published_columns()
         self._kept_fields = () if replaces else parquet_columns.parse_columns(published).schema.fields
         """The columns of the published files that stay next to those of this run."""
-        self._start_evolution(stored, self._read_replaced_fields() if self.context.infers_times else ())
+        self._start_evolution(stored, self._read_replaced_fields() if self.context.internal.infers_times else ())
 
     def _read_replaced_fields(self) -> Sequence[Field]:
         """Return the columns of the earlier result. `collect copy` has moved a single file out of its work folder."""
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
 
         target = remove_work_folders(self.options.path)
         if self._newest_columns or target == self.options.path:
@@ -189,7 +189,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         )
 
     def _update_columns(self) -> None:
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
 
         if self._described is None:  # a column that `types` names exists even if no record has it
             known = self._evolution.schema.index_fields()
@@ -224,7 +224,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._build_table(replace(batch, records=[]))
 
     def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
-        return parquet_columns.unify_columns(columns, are_guessed=self.context.joins_targets)
+        return parquet_columns.unify_columns(columns, are_guessed=self.context.internal.joins_targets)
 
     def _report_unified_columns(self, versions: Sequence[list[str]], unified: list[str]) -> None:
         for name in parquet_columns.find_widened_columns(unified):
@@ -338,7 +338,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         )
 
     def _read_schema(self, file: IO[bytes]) -> Schema:
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
         from plugins.files.formats.parquet_tables import open_part
         from plugins.files.formats.parquet_texts import restore_schema
 
@@ -376,7 +376,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return matched
 
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
-        from collect_node.plugin import arrow
+        from collect_node._plugin import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
         from plugins.files.formats.parquet_texts import restore_rows, spell_widened_columns
 

@@ -6,8 +6,8 @@ from itertools import filterfalse, repeat
 from re import _parser  # type: ignore[attr-defined]  # `re` has no public way to parse without compiling
 from typing import Annotated
 
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin import Permanent, Record
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.source import BATCH_RECORDS, FileOptions, FileSource, ReadResult
 from plugins.files.stores.charset import check_encoding_name

@@ -13,7 +13,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from collect_node.plugin.remedies import SetOption
+from collect_node._plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from plugins.files.reading.inference import NULL_TEXTS
 

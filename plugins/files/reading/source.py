@@ -28,6 +28,13 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 
+from collect_node._plugin import ordering, types
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.evolution import MAX_FIELDS
+from collect_node._plugin.faults import UNFINISHED_LINE
+from collect_node._plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
+from collect_node._plugin.tree import escape_name, is_pattern
+from collect_node._plugin.values import infer_type
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -47,15 +54,7 @@ from collect_node.plugin import (
     ShardPlan,
     Source,
     Stream,
-    ordering,
-    types,
 )
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.evolution import MAX_FIELDS
-from collect_node.plugin.faults import UNFINISHED_LINE
-from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
-from collect_node.plugin.tree import escape_name, is_pattern
-from collect_node.plugin.values import infer_type
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
 from plugins.files.reading.repeated_records import RecordSamples, Repetition
@@ -612,7 +611,7 @@ class FileSource(Source[FileOptionsT]):
 
     def _report_notes(self, reader: SegmentReader) -> None:
         while reader.notes:
-            self.context.note(reader.notes.pop(0))
+            self.context.internal.note(reader.notes.pop(0))
 
     async def shutdown(self) -> None:
         self._stop.set()

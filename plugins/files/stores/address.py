@@ -4,9 +4,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
+from collect_node._plugin.options import InvalidOption, OptionProblem, check_url, report_ignored, require_package
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import PluginContext
-from collect_node.plugin.options import InvalidOption, OptionProblem, check_url, report_ignored, require_package
-from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network, find_role
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure, Gcs

@@ -9,13 +9,13 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from collect_node._plugin.context import AwsKeys, RenewedSecret
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.hosts import parse_hosts
+from collect_node._plugin.options import InvalidOption, MaybeSecret, Secret, about
+from collect_node._plugin.remedies import Phrase, Remedy, format_remedy
+from collect_node._plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from collect_node.plugin.context import AwsKeys, RenewedSecret
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.hosts import parse_hosts
-from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about
-from collect_node.plugin.remedies import Phrase, Remedy, format_remedy
-from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from plugins.files.stores.clouds import Azure, Gcs, check_endpoint
 from plugins.files.stores.inputs import (
     FileLocation,
@@ -100,7 +100,7 @@ BucketOptions = S3 | Azure | Gcs
 
 async def find_role(context: PluginContext, options: BucketOptions) -> RenewedSecret[AwsKeys] | None:
     """Return the identity of a bucket without keys; None if it is anonymous. Raises CollectError."""
-    role = context.aws_keys
+    role = context.internal.aws_keys
     if role is None or not isinstance(options, S3) or options.access_key:
         return None
     return role if (await role.fetch()).access_key else None

@@ -9,7 +9,7 @@ import functools
 import io
 from typing import IO, Any
 
-from collect_node.plugin.options import InvalidOption
+from collect_node._plugin.options import InvalidOption
 
 UTF8 = "utf-8"
 _ASCII = bytes(range(128))

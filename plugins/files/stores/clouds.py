@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import msgspec
 
+from collect_node._plugin.options import InvalidOption, Secret, about, check_url
+from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import InvalidOption, Secret, about, check_url
-from collect_node.plugin.remedies import Phrase, Remedy
 
 if TYPE_CHECKING:
     from obstore.store import AzureStore, GCSStore

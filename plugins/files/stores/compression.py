@@ -6,7 +6,7 @@ Formats that no source reads (LZ4, 7-Zip and others) are refused by name, so tha
 import re
 from typing import Literal
 
-from collect_node.plugin.options import InvalidOption
+from collect_node._plugin.options import InvalidOption
 
 Compression = Literal["auto", "none", "gzip", "bz2", "xz", "zstd", "zip", "tar"]
 

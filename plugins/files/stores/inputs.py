@@ -28,11 +28,11 @@ from typing import IO, Any, Protocol
 
 import msgspec
 
+from collect_node._plugin.context import Roots
+from collect_node._plugin.options import InvalidOption
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.tree import OpenFolder, OutsideRoot, escape_name, get_fixed_prefix, is_pattern
 from collect_node.plugin import CollectError, CollectRequest, Permanent, Retryable
-from collect_node.plugin.context import Roots
-from collect_node.plugin.options import InvalidOption
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import OpenFolder, OutsideRoot, escape_name, get_fixed_prefix, is_pattern
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
 from plugins.files.stores.tar import Member, list_tar_members, open_tar_member

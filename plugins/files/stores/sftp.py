@@ -20,10 +20,10 @@ from urllib.parse import unquote
 
 import msgspec
 
+from collect_node._plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from collect_node.plugin.options import InvalidOption, MaybeSecret, Secret, about, check_url
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.connections import SshTunnel
 from plugins.files.stores.inputs import (
     FileLocation,
@@ -269,7 +269,7 @@ async def open_server(context: PluginContext, url: str, options: Sftp) -> SftpSe
     options.check_complete()
     server = parse_sftp_url(url)[0]
     address = await resolve_host(context.network, server.host, server.port)
-    return SftpServer(url, options, address, context.connection_url)
+    return SftpServer(url, options, address, context.internal.connection_url)
 
 
 class SftpFiles(FileLocation):

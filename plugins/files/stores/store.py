@@ -11,10 +11,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager
 from typing import IO, Protocol
 
+from collect_node._plugin.context import Roots
+from collect_node._plugin.tree import OpenFolder, Tree
 from collect_node.platform.files import sync_file
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.context import Roots
-from collect_node.plugin.tree import OpenFolder, Tree
 
 _UNWRITABLE_ERRNOS = (
     errno.EACCES,

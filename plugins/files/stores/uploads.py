@@ -13,9 +13,9 @@ from typing import Literal
 
 import msgspec
 
+from collect_node._plugin.remedies import SetOption
 from collect_node.platform.files import can_detect_writers, is_open_for_writing
 from collect_node.plugin import InvalidOption, Retryable
-from collect_node.plugin.remedies import SetOption
 from plugins.files.stores.compression import detect_codec_by_suffix
 from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
 

@@ -26,8 +26,8 @@ import aiohttp
 from msgspec.structs import replace
 from yarl import URL
 
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectRequest, Permanent, PluginContext, Retryable
-from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
 from plugins.http.answer import MAX_WAIT_IN_JOB, refuse_error_message
@@ -85,7 +85,7 @@ class WebFile(FileLocation):
     async def prepare_run(self, request: CollectRequest, *, is_shard: bool) -> None:
         """Send the first request, unless this process has the file from another job of the run."""
         shared = self._get_shared_files(request)
-        key = (request.task, self._context.load_time, self._request.url, *self._request.headers.items())
+        key = (request.task, self._context.internal.load_time, self._request.url, *self._request.headers.items())
         if self._info is None and is_shard:
             self._info = shared.get(key)
         if self._info is None:
@@ -101,7 +101,7 @@ class WebFile(FileLocation):
     def _get_shared_files(self, request: CollectRequest) -> dict[Hashable, _FileInfo]:
         context = self._context
         # In other modes, the plan notes which content has been read, so a shard must never get an older copy.
-        if request.mode != "full" or context.shared is None or context.load_time is None:
+        if request.mode != "full" or context.shared is None or context.internal.load_time is None:
             return {}
         files: dict[Hashable, _FileInfo] = context.shared.setdefault(WebFile, {})
         return files
@@ -157,7 +157,7 @@ class WebFile(FileLocation):
             total = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
             size = int(total[1]) if total else response.content_length or 0
             version = _get_version(response)
-            limit = min(SMALL_FILE_BYTES, self._context.max_download)
+            limit = min(SMALL_FILE_BYTES, self._context.internal.max_download)
             head = await _read_beyond(blocks, limit)
 
             if response.status == HTTPStatus.PARTIAL_CONTENT:
@@ -180,7 +180,7 @@ class WebFile(FileLocation):
 
     def _refuse_error_message(self, response: aiohttp.ClientResponse, body: bytes) -> None:
         may_be_message = len(body) < MIN_BLOCK_BYTES and body.lstrip().startswith(b"{")
-        if may_be_message and not (self._may_be_log or self._context.expects_one_record):
+        if may_be_message and not (self._may_be_log or self._context.internal.expects_one_record):
             refuse_error_message(build_response(response, replace(self._request, format="json"), body))
 
     async def _fetch_range(self, start: int, end: int, version: str) -> bytes:
@@ -216,7 +216,7 @@ class WebFile(FileLocation):
         return copy
 
     def _write_block(self, copy: IO[bytes], block: bytes) -> None:
-        limit = self._context.max_download
+        limit = self._context.internal.max_download
         if copy.tell() + len(block) > limit:
             raise Permanent(
                 f"{self._name}: the server sends more than {limit:,} bytes and no parts of the file, so it is too "

@@ -20,6 +20,6 @@
     copies      finds the published files, for `collect diff`
     export      reads the published result back, for `collect task export`
 
-`collect_node.plugin.runs` decides which runs the manifest lists.
+`collect_node._plugin.runs` decides which runs the manifest lists.
 docs/internals/sink-state.md defines generation, identity, claim, bookmark and scope.
 """

@@ -17,10 +17,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from collect_node._plugin.data import Token
+from collect_node._plugin.runs import encode_position
+from collect_node._plugin.state_format import STATE_FORMAT
 from collect_node.plugin import Permanent, Position
-from collect_node.plugin.data import Token
-from collect_node.plugin.runs import encode_position
-from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.files.stores.store import FileStore
 
 WORK_SUFFIX = ".collect"

@@ -1,12 +1,12 @@
-"""Finds the published files of a sink, to read them back; see `collect_node.plugin.copies`."""
+"""Finds the published files of a sink, to read them back; see `collect_node._plugin.copies`."""
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import PurePath
 from typing import IO
 
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.remedies import Rerun
 from plugins.files.stores.compression import SUFFIXES
 from plugins.files.stores.inputs import CORRUPTION_ERRORS, DECOMPRESSORS
 from plugins.files.stores.store import FileStore

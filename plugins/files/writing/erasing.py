@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import occurs_in_bookmarks
 from collect_node.plugin import Erasure, Retryable
-from collect_node.plugin.bookmarks import occurs_in_bookmarks
 from plugins.files.stores.store import FileStore, rename_file
 from plugins.files.writing.commits import TEMP_FOLDER, CommitChain, CommitRecord, PartFile, list_run_folders
 from plugins.files.writing.folder import OutputFolder

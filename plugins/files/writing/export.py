@@ -4,10 +4,10 @@ import hashlib
 import os
 from typing import NamedTuple
 
+from collect_node._plugin.context import Roots
+from collect_node._plugin.data import ExportPiece
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Permanent
-from collect_node.plugin.context import Roots
-from collect_node.plugin.data import ExportPiece
-from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 

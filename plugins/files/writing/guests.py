@@ -12,9 +12,9 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.tables import MAX_LISTED_WRITERS, build_foreign_rows_error
 from collect_node.plugin import RunSummary, SinkContext, SinkHistory
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.tables import MAX_LISTED_WRITERS, build_foreign_rows_error
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, FolderOwner, to_file_name
 from plugins.files.writing.log import ALIAS_MARK, PublishedRun, PublishLog, read_log

@@ -27,6 +27,12 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.base import OptionsT
+from collect_node._plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
+from collect_node._plugin.data import SinkContent, is_reload_record
+from collect_node._plugin.remedies import Remedy
+from collect_node._plugin.runs import build_superseded_error, require_position
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -41,13 +47,7 @@ from collect_node.plugin import (
     SinkContext,
     SinkHistory,
     Verifiable,
-    types,
 )
-from collect_node.plugin.base import OptionsT
-from collect_node.plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
-from collect_node.plugin.data import SinkContent, is_reload_record
-from collect_node.plugin.remedies import Remedy
-from collect_node.plugin.runs import build_superseded_error, require_position
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER, list_run_folders, load_record, remove_stray_folder
 from plugins.shared.concurrency import gather_results

@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.remedies import Rerun
+from collect_node._plugin.runs import PublishedResult, RunRank, rank_run, select_published_runs
 from collect_node.plugin import Position, Retryable, SinkHistory
-from collect_node.plugin.remedies import Rerun
-from collect_node.plugin.runs import PublishedResult, RunRank, rank_run, select_published_runs
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import (
     COMMITS_FOLDER,
@@ -155,7 +155,7 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         next_check: The page whose files the next run looks for. By default the newest.
         forgotten: The generation and id of the newest empty run that has left the log.
         compacted: The generation and id of the newest run whose files may hold records of earlier runs.
-        bookmarks: See `collect_node.plugin.bookmarks`.
+        bookmarks: See `collect_node._plugin.bookmarks`.
         guests: Task -> its last run and its bookmarks; see `guests`.
         owner_run: With guests: the generation and id of the owner's last run.
         has_receipts: Further guests are remembered outside the log; see `receipts`.

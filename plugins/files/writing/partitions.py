@@ -11,11 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
 
+from collect_node._plugin import ordering
+from collect_node._plugin.exact_json import to_text
+from collect_node._plugin.options import InvalidOption
+from collect_node._plugin.tree import escape_name
 from collect_node.grouping import group_by
-from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
-from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.options import InvalidOption
-from collect_node.plugin.tree import escape_name
+from collect_node.plugin import Dropped, Permanent, Record, RecordError
 from plugins.files.stores.inputs import InputFile
 
 TIME_UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.runs import PublishedResult, build_superseded_error, rank_run, require_current_run
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkHistory
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import PublishedResult, build_superseded_error, rank_run, require_current_run
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
     CommitChain,

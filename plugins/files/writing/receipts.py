@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from collect_node._plugin.tables import MAX_LISTED_WRITERS
 from collect_node.plugin import Permanent, Retryable, SinkHistory
-from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER
 from plugins.files.writing.log import PublishLog, ShardEnd

@@ -32,6 +32,14 @@ from typing import IO, Annotated, Any, ClassVar, Self, TypeVar
 
 import msgspec
 
+from collect_node._plugin.context import Roots
+from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node._plugin.data import ExportPiece, OutputFiles, SinkContent
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.remedies import Phrase, SetOption
+from collect_node._plugin.runs import is_same_position
+from collect_node._plugin.state_format import require_state_format
+from collect_node._plugin.tables import STREAM_PLACEHOLDER, OwnedByTask, ReplaceBy, build_shared_expiry_error
 from collect_node.grouping import group_by
 from collect_node.plugin import (
     Batch,
@@ -53,14 +61,6 @@ from collect_node.plugin import (
     SinkHistory,
     WritesFiles,
 )
-from collect_node.plugin.context import Roots
-from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
-from collect_node.plugin.data import ExportPiece, OutputFiles, SinkContent
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.remedies import Phrase, SetOption
-from collect_node.plugin.runs import is_same_position
-from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import STREAM_PLACEHOLDER, OwnedByTask, ReplaceBy, build_shared_expiry_error
 from plugins.capabilities import CommitsGroups, DiscardsRuns, KeepsScopes, RunCommit, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3

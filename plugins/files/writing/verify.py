@@ -12,11 +12,11 @@ from typing import Any, cast
 
 import msgspec
 
+from collect_node._plugin.context import Roots
+from collect_node._plugin.data import FolderReport
+from collect_node._plugin.faults import UNLISTED_FILE
+from collect_node._plugin.tree import OutsideRoot
 from collect_node.plugin import CollectError, Permanent, Position, SinkContext
-from collect_node.plugin.context import Roots
-from collect_node.plugin.data import FolderReport
-from collect_node.plugin.faults import UNLISTED_FILE
-from collect_node.plugin.tree import OutsideRoot
 from collect_node.plurals import format_count
 from plugins.files.stores.store import FileStore, FolderStore
 from plugins.files.writing.commits import (

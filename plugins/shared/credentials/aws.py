@@ -9,9 +9,9 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node._plugin.context import AwsKeys
+from collect_node._plugin.faults import LOCAL_FAULT
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.context import AwsKeys
-from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.shared.credentials.commands import SecretCommand
 from plugins.shared.credentials.renewal import Issued
 

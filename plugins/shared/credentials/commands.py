@@ -4,9 +4,9 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.faults import LOCAL_FAULT
 from collect_node.platform.processes import build_child_options, kill_process_group
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.shared.credentials.renewal import Issued
 
 COMMAND_TIMEOUT = 60.0

@@ -1,6 +1,6 @@
 """Encodes a batch for another process, so that its sink gets the same values as one in this process would.
 
-Columns travel as an Arrow IPC stream, and lists of records as `collect_node.plugin.packing` encodes them. Both are
+Columns travel as an Arrow IPC stream, and lists of records as `collect_node._plugin.packing` encodes them. Both are
 compressed with Zstandard. Positions, rejected records and drops are left out.
 """
 
@@ -13,10 +13,10 @@ import msgspec
 import pyarrow as pa
 from msgspec.msgpack import Ext
 
+from collect_node._plugin.arrow import serialize_table
+from collect_node._plugin.nesting import MAX_MESSAGE_DEPTH, check_packed_depth, check_value_depth
+from collect_node._plugin.packing import FIRST_FREE_CODE, ValueCodec
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError
-from collect_node.plugin.arrow import serialize_table
-from collect_node.plugin.nesting import MAX_MESSAGE_DEPTH, check_packed_depth, check_value_depth
-from collect_node.plugin.packing import FIRST_FREE_CODE, ValueCodec
 from plugins.shared.encoding.encoded import EncodedBatch
 from plugins.shared.encoding.limits import (
     MAX_BATCH_BYTES,

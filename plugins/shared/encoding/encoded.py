@@ -2,8 +2,8 @@
 
 import msgspec
 
+from collect_node._plugin.changes import ChangeStep
 from collect_node.plugin import Schema
-from collect_node.plugin.changes import ChangeStep
 
 
 class EncodedBatch(msgspec.Struct, array_like=True):

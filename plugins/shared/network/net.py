@@ -23,11 +23,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import msgspec
 
+from collect_node._plugin import context
+from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.hosts import InvalidHost, normalize_host
+from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node.platform.sockets import describe_errno
-from collect_node.plugin import CollectError, Permanent, Retryable, context
-from collect_node.plugin.faults import LOCAL_FAULT
-from collect_node.plugin.hosts import InvalidHost, normalize_host
-from collect_node.plugin.remedies import Phrase, Remedy
+from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 if TYPE_CHECKING:

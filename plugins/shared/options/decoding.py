@@ -18,10 +18,10 @@ from typing import Any, TypeVar, get_args, get_origin
 
 import msgspec
 
+from collect_node._plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
+from collect_node._plugin.options import ADD_OPTION, NEEDS_SECRET, OptionProblem
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, InvalidOption, Plugin, Retryable
-from collect_node.plugin.hosts import InvalidHost, is_allowed_host, parse_hosts, walk_options
-from collect_node.plugin.options import ADD_OPTION, NEEDS_SECRET, OptionProblem
-from collect_node.plugin.remedies import Phrase
 
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
 OptionPath = tuple[str, ...]

@@ -5,6 +5,6 @@ The node gives such a source an HTTP session that connects only to that proxy; s
 
 from typing import Annotated
 
-from collect_node.plugin.options import about
+from collect_node._plugin.options import about
 
 ProxyName = Annotated[str, about("The proxy connection for all requests.", "office")]

@@ -12,7 +12,8 @@ source distinguishes the highest value from the *present* one: the highest value
 import re
 from typing import Any, NamedTuple
 
-from collect_node.plugin import Since, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import Since
 
 MAX_UTC_OFFSET = 14 * 3600
 """Seconds. A time without a zone may be local time, so it is in the future only if it is further ahead than this."""

@@ -6,9 +6,9 @@ views, functions and queries too. Writes keep their policies, because the server
 
 from typing import Annotated
 
+from collect_node._plugin.options import about
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
-from collect_node.plugin.options import about
-from collect_node.plugin.remedies import SetOption
 
 HIDDEN_ROWS = "hidden-rows"
 """The code of the error."""

@@ -13,8 +13,9 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record, ordering
-from collect_node.plugin.faults import BELOW_CURSOR, OUTSIDE_RANGE, Fault
+from collect_node._plugin import ordering
+from collect_node._plugin.faults import BELOW_CURSOR, OUTSIDE_RANGE, Fault
+from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.shared.records import formats
 

@@ -15,8 +15,8 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.options import about
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, PluginContext, ShardPlan
-from collect_node.plugin.options import about
 
 SnapshotOption = Annotated[
     Literal["try", "require", "off"],
@@ -54,7 +54,7 @@ class ShardSnapshot(msgspec.Struct, frozen=True, omit_defaults=True):
 def wants_snapshot(context: PluginContext, request: CollectRequest) -> bool:
     """Check whether a plan should take a snapshot. A preview or a comparison needs none."""
     is_full_run = request.mode == "full" and "full_streams" in request.hints
-    return is_full_run and context.options.snapshot != "off" and context.is_run_reading is not None
+    return is_full_run and context.options.snapshot != "off" and context.internal.is_run_reading is not None
 
 
 def assign_snapshot(

@@ -2,8 +2,8 @@
 
 import msgspec
 
+from collect_node._plugin.exact_json import to_json
 from collect_node.plugin import CollectContext
-from collect_node.plugin.exact_json import to_json
 
 
 class ProgramCheckpoint(msgspec.Struct, array_like=True):

@@ -5,8 +5,8 @@ from typing import Annotated, Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.options import about
 from collect_node.plugin import Batch
-from collect_node.plugin.options import about
 
 AddedFields = Annotated[dict[str, Any], about("Fields to add to each row.", {"customer": "{target.customer}"})]
 

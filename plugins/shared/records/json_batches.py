@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.duplicate_keys import report_duplicate_keys
+from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
+from collect_node._plugin.values import JSON_CLASSES, count_special_numbers, to_json_value
 from collect_node.plugin import Batch, Columns, Record, Type
-from collect_node.plugin.duplicate_keys import report_duplicate_keys
-from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
-from collect_node.plugin.values import JSON_CLASSES, count_special_numbers, to_json_value
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})

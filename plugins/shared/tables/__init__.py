@@ -8,7 +8,7 @@
     scopes       the columns and rules of a table that many scopes share
     spelling     spells the values of a column that was widened to text
 
-The rules for runs, positions, deletes and columns are in `collect_node.plugin.runs` and `collect_node.plugin.tables`,
+The rules for runs, positions, deletes and columns are in `collect_node._plugin.runs` and `collect_node._plugin.tables`,
 because sinks in other packages need them too.
 
 May import only `collect_node.plugin` and `plugins.shared.reading`.

@@ -4,9 +4,9 @@ import hashlib
 import re
 from collections.abc import Sequence
 
+from collect_node._plugin.context import TARGET, Scope
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Type
-from collect_node.plugin.context import TARGET, Scope
-from collect_node.plugin.remedies import Rerun
 
 
 def get_scope_type(scope: Scope) -> Type:

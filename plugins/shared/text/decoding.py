@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, NamedTuple
 
-from collect_node.plugin.options import InvalidOption, about
+from collect_node._plugin.options import InvalidOption, about
 from plugins.shared.text.guessing import REAL_UTF8, guess_encoding, is_decodable, is_latin_encoding
 
 UTF8 = "utf-8"

@@ -4,7 +4,7 @@ import codecs
 import re
 from collections.abc import Sequence
 
-from collect_node.plugin.remedies import SetOption
+from collect_node._plugin.remedies import SetOption
 
 _SAMPLE_LINES = 100
 _MIN_SCORE = 0.55

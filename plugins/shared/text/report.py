@@ -3,9 +3,9 @@
 import contextlib
 from urllib.parse import urlsplit
 
+from collect_node._plugin.notices import ENCODING_GUESS, Notice
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import CollectContext, PluginContext, Retryable
-from collect_node.plugin.notices import ENCODING_GUESS, Notice
-from collect_node.plugin.remedies import SetOption
 from plugins.shared.text.decoding import DecodedText, find_codec
 
 GUESS_TTL = 400 * 86_400.0

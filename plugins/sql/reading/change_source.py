@@ -6,8 +6,12 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from typing import Annotated, Any, TypeVar
 
-from msgspec.structs import replace
-
+from collect_node._plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.faults import NO_PRIMARY_KEY, Fault
+from collect_node._plugin.options import Idle, InvalidOption, about
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -20,11 +24,6 @@ from collect_node.plugin import (
     Schema,
     Stream,
 )
-from collect_node.plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.faults import NO_PRIMARY_KEY, Fault
-from collect_node.plugin.options import Idle, InvalidOption, about
-from collect_node.plugin.values import to_json_value
 from plugins.capabilities import HasTimeZone, OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
@@ -119,7 +118,7 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
         while len(self._idle) > 1 and time.monotonic() - self._idle[0][1] > SPARE_SECONDS:
             await self._idle.pop(0)[0].close()
         db = self._idle.pop()[0] if self._idle else await self.open_connection()
-        self.context.time_zones.report_source_server(db.server_zone)
+        self.context.internal.time_zones.report_source_server(db.server_zone)
         try:
             yield db
         finally:
@@ -294,7 +293,8 @@ class SqlChangeSource(ChangeSource[OptionsT], ReadsByKey, ReadsDefinitions, Omit
 
         self.snapshot_tables = frozenset(tables)
         try:
-            self._holder = await Holder.open(replace(self.context, is_run_reading=is_needed), exported=exported)
+            context = replace_internal(self.context, is_run_reading=is_needed)
+            self._holder = await Holder.open(context, exported=exported)
         except SnapshotLost as lost:
             self.snapshot_tables = frozenset()
             self.context.log("the load has no snapshot", reason=str(lost))

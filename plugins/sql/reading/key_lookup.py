@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import ALL_ROWS, RowSelection
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Record, Rejected, ShardPlan
-from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from plugins.sql.database import Database, SqlCondition, match_keys
 from plugins.sql.reading.batches import BatchReader
 from plugins.sql.reading.relation import Relation

@@ -4,7 +4,8 @@ Only the first run that sees the column searches, and it gives up in a large tab
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-from collect_node.plugin import CollectRequest, Since, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import CollectRequest, Since
 from plugins.capabilities import COLUMNS_KEY
 from plugins.sql.database import ALIAS, Column, Database
 from plugins.sql.reading.relation import Relation

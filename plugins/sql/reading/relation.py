@@ -6,8 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import Permanent, Schema
-from collect_node.plugin.faults import Fault
 from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.sql.database import ALIAS, ChangeCounter, Column, Database, SortKey, TableIndex, TableName, TableSchema
 from plugins.sql.url import SUBQUERY_SUFFIX

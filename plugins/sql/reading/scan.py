@@ -25,9 +25,9 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.values import to_json_value
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, Position, Record, Rejected
-from collect_node.plugin.values import to_json_value
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.sql.database import MAX_NARROW_ROW_BYTES, Column, Database, Row, RowPage, SortKey, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset

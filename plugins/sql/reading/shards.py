@@ -21,7 +21,8 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.shared.reading.selection import slice_range
 from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or

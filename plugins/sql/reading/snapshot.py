@@ -23,8 +23,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 
 from msgspec.structs import replace
 
+from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, PluginContext, Retryable, ShardPlan
-from collect_node.plugin.time_zones import UTC
 from plugins.shared.reading.snapshots import INTERRUPTED, ShardSnapshot, SnapshotLost, assign_snapshot
 from plugins.sql.connection import connect_database
 from plugins.sql.database import Database, JoinedSnapshot, TableName, close_on_error
@@ -85,13 +85,13 @@ class Holder:
 
     async def _watch_run(self, context: PluginContext) -> None:
         """Keep the snapshot open for as long as the node confirms that the run is reading. Then close it."""
-        assert context.is_run_reading is not None
+        assert context.internal.is_run_reading is not None
         delay = FIRST_POLL
         confirmed = time.monotonic()
         try:
             while self._is_open and time.monotonic() - confirmed < STALL_TIMEOUT:
                 with contextlib.suppress(Retryable, TimeoutError):  # the steward may be moving to another node
-                    if not await asyncio.wait_for(context.is_run_reading(), STALL_TIMEOUT / 3):
+                    if not await asyncio.wait_for(context.internal.is_run_reading(), STALL_TIMEOUT / 3):
                         break
                     confirmed = time.monotonic()
 

@@ -22,6 +22,11 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node._plugin import ordering
+from collect_node._plugin.copies import ALL_ROWS, RowSelection
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.remedies import Phrase, SetOption
+from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -33,12 +38,7 @@ from collect_node.plugin import (
     ShardPlan,
     Source,
     Stream,
-    ordering,
 )
-from collect_node.plugin.copies import ALL_ROWS, RowSelection
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node.plugin.remedies import Phrase, SetOption
-from collect_node.plugin.time_zones import UTC
 from plugins.capabilities import (
     HandlesFutureTimes,
     HasTimeZone,
@@ -257,7 +257,7 @@ class SqlSource(
     async def _list_tables_and_views(self) -> Mapping[str, int | None]:
         """Add the views that the task names. Do not look each name up: some databases would ignore its case."""
         tables = await self._list_tables()
-        others = select_plain_names(self.context.named_streams).difference(tables)
+        others = select_plain_names(self.context.internal.named_streams).difference(tables)
         if not others:
             return tables
 
@@ -508,8 +508,8 @@ class SqlSource(
         db = await self._ensure_connected()
         zone = UTC
         if self.options.dialect.port and any([await self._is_computed(table) for table in relations]):
-            zone = await self.context.time_zones.find_source_zone()
-            self.context.time_zones.report_use("query")
+            zone = await self.context.internal.time_zones.find_source_zone()
+            self.context.internal.time_zones.report_use("query")
 
         instants = [
             column.name for table in relations for column in table.columns.values() if column.kind == "timestamp"
@@ -548,7 +548,7 @@ class SqlSource(
     async def _ensure_connected(self) -> Database:
         if self._db is None:
             self._db = await connect_database(self.context, pooled=self.options.query is None)
-            self.context.time_zones.report_source_server(self._db.server_zone)
+            self.context.internal.time_zones.report_source_server(self._db.server_zone)
         return self._db
 
     def _combines_tables(self, request: CollectRequest) -> bool:
@@ -569,7 +569,7 @@ class SqlSource(
         options = self.options
         db = await self._ensure_connected()
         if options.query is not None:
-            if self.context.read_only:
+            if self.context.internal.read_only:
                 await require_harmless_query(db, options.query)
             return [await relation.describe_query(db, options.query, options.key_columns)]
         if options.table is not None:

@@ -9,9 +9,9 @@ import functools
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import Alteration
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin import CollectError, Permanent
-from collect_node.plugin.changes import Alteration
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from plugins.sql.database import PLACEHOLDER
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
@@ -110,7 +110,7 @@ class TableEditor(SinkPart):
         self._report_change(name, "", f"table {name} was renamed to {new_name}, as in the source")
 
     def _report_change(self, table: str, column: str, text: str) -> None:
-        self.schemas.context.report_schema_change(Notice(SCHEMA_CHANGE, table, column).attach(text))
+        self.schemas.context.internal.report_schema_change(Notice(SCHEMA_CHANGE, table, column).attach(text))
 
     async def _move_filled_claim(self, name: str, new_name: str) -> None:
         """Update the claim `FILLED`, whose field names the table a second time."""

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.platform.files import path_exists
 from collect_node.plugin import PluginContext
-from collect_node.plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from plugins.capabilities import InspectedTable
 from plugins.sql.connection import connect_sink_reader
 from plugins.sql.database import Column, Database, TableSchema

@@ -18,6 +18,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin import types
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.data import EncodedRows, list_batch_fields
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
+from collect_node._plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
+from collect_node._plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
+from collect_node._plugin.text_times import has_zone
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectError,
@@ -30,15 +39,7 @@ from collect_node.plugin import (
     Schema,
     Type,
     parse_type,
-    types,
 )
-from collect_node.plugin.data import EncodedRows, list_batch_fields
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
-from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
-from collect_node.plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
-from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.text_times import has_zone
-from collect_node.plugin.values import to_json_value
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import get_scope_type
 from plugins.shared.tables.spelling import spell_value, would_lose_spelling
@@ -400,9 +401,9 @@ class TableFitter(SinkPart):
         for text in changes:
             if has_several_tables:
                 notice = replace(read_schema_change(text), table=table)
-                self._context.report_schema_change(notice.attach(f"table {table}: {text}"))
+                self._context.internal.report_schema_change(notice.attach(f"table {table}: {text}"))
             else:
-                self._context.report_schema_change(text)
+                self._context.internal.report_schema_change(text)
 
     def _report_revised_guesses(
         self, table: str, stored: Sequence[Field], claims: Collection[ColumnClaim], guessed: Sequence[Field]
@@ -560,7 +561,9 @@ class TableFitter(SinkPart):
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
         typed = {field.name: field.type for field in stored}
         is_remade = plan.table != plan.name and not plan.inherits
-        replaced = await self.schemas.describe_columns(plan.name) if is_remade and self._context.infers_times else {}
+        replaced = (
+            await self.schemas.describe_columns(plan.name) if is_remade and self._context.internal.infers_times else {}
+        )
 
         def count_changed_values(field: str, reason: str, count: int) -> None:
             fitted.changed[field, reason] += count
@@ -574,8 +577,9 @@ class TableFitter(SinkPart):
                 held = column.type
             return held is not None and would_lose_spelling(values, field, held)
 
+        context = replace(self._context, count_changed_values=count_changed_values)
         return SchemaEvolution(
-            replace(self._context, count_changed_values=count_changed_values, report_schema_change=notices.append),
+            replace_internal(context, report_schema_change=notices.append),
             Schema(
                 tuple(replace(field, nullable=field.nullable or partial or field.name in plan.key) for field in stored)
             ),

@@ -30,6 +30,11 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.context import NO_SCOPE, Scope
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.runs import Publication, decide_publication
+from collect_node._plugin.tables import OnDelete, choose_on_delete
 from collect_node.grouping import group_pairs
 from collect_node.plugin import (
     Batch,
@@ -41,11 +46,6 @@ from collect_node.plugin import (
     RecordsRefused,
     Retryable,
 )
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from collect_node.plugin.runs import Publication, decide_publication
-from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
 from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,

@@ -1,4 +1,4 @@
-"""Keeps tables equal to those of a source that captures changes; see `collect_node.plugin.changes`.
+"""Keeps tables equal to those of a source that captures changes; see `collect_node._plugin.changes`.
 
 One transaction stores the changes of all tables, and the position. If they do not fit into memory, the transaction
 stays open, and takes them in parts. A table cannot be changed then, because MySQL would commit. So the transaction is
@@ -17,6 +17,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE, Alteration, ChangeStep
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.runs import require_position
+from collect_node._plugin.tables import (
+    STREAM_PLACEHOLDER,
+    OnDelete,
+)
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -29,15 +38,6 @@ from collect_node.plugin import (
     RecordsRefused,
     Retryable,
     SinkContext,
-)
-from collect_node.plugin.changes import CHANGE, Alteration, ChangeStep
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import require_position
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    OnDelete,
 )
 from plugins.shared.tables.scopes import build_lost_rows_error
 from plugins.sql.database import EVERY_ROW, PLACEHOLDER, SqlCondition, TableSequence

@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
+from collect_node._plugin.tables import explain_lost_values
+from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import Permanent
-from collect_node.plugin.tables import explain_lost_values
-from collect_node.plugin.types import INTEGER_RANGES
 from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, TableSchema, join_and
 from plugins.sql.writing.constraints import Deletion, check_foreign_key, delete_together, find_blocking_key
 from plugins.sql.writing.schema_manager import SchemaManager

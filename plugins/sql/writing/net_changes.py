@@ -11,10 +11,10 @@ import operator
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from typing import Any
 
+from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError, Schema
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS, PREVIOUS_KEY, UNCHANGED
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.sql.database import EVERY_ROW, Column, Row, SqlCondition, build_assignments, join_and
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.writer import ROWS_PER_STATEMENT, ShardWriter, TableWrite, build_soft_delete

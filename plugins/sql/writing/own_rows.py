@@ -8,9 +8,9 @@ import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator, Sequence
 
+from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import Batch, Permanent, Schema, SinkContext
-from collect_node.plugin.copies import RowSelection
-from collect_node.plugin.tables import DELETED_AT
 from plugins.capabilities import KeptRows, RowKeys
 from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, Column, SqlCondition, join_and
 from plugins.sql.writing.constraints import delete_rows

@@ -11,11 +11,11 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import ClassVar
 
+from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
+from collect_node._plugin.time_zones import UTC
+from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import Field, Permanent, SinkHistory
-from collect_node.plugin.evolution import build_twin_error
-from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
-from collect_node.plugin.time_zones import UTC
-from collect_node.plugin.types import INTEGER_RANGES
 from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
@@ -92,7 +92,7 @@ class TableOwnership(SinkPart):
     @property
     def may_guess_types(self) -> bool:
         """Whether the task belongs to a batch, or writes a list of targets as one result."""
-        return bool(self.schemas.context.task_batch) or self.schemas.context.joins_targets
+        return bool(self.schemas.context.internal.task_batch) or self.schemas.context.internal.joins_targets
 
     async def read_widening_claims(self, tables: Collection[str]) -> TableClaims:
         """See `WidenedColumns.read_claims`."""
@@ -396,13 +396,15 @@ class TableOwnership(SinkPart):
         changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
         guesses = list(map(self._describe_guess, guessed))
-        if self.schemas.context.joins_targets:  # `is_guessed` needs no claim for a list
+        if self.schemas.context.internal.joins_targets:  # `is_guessed` needs no claim for a list
             guesses = []
         await self.store_claims(name, {TableClaim.DECLARED: map(self._describe_type, own), TableClaim.GUESSED: guesses})
 
     def is_guessed(self, name: str, column: Field) -> bool:
         """Tell whether the task's batch or list has guessed the type of a column. Call `find_fixed_columns` first."""
-        if self.schemas.context.joins_targets:  # a list is a single task, so it has created all columns that it guessed
+        if (
+            self.schemas.context.internal.joins_targets
+        ):  # a list is a single task, so it has created all columns that it guessed
             return self.db.fold_case(column.name) in self.get_claimed_columns(name, TableClaim.CREATED)
         return self._describe_guess(column) in self._merge_claims(name, TableClaim.GUESSED)
 
@@ -410,7 +412,7 @@ class TableOwnership(SinkPart):
         """Do nothing. Without `reads_other_claims`, check that the batch has guessed none of these columns."""
 
     def _describe_guess(self, column: Field) -> str:
-        batch = hashlib.blake2b(self.schemas.context.task_batch.encode(), digest_size=6).hexdigest()
+        batch = hashlib.blake2b(self.schemas.context.internal.task_batch.encode(), digest_size=6).hexdigest()
         return f"{self._describe_type(column)} {batch}"
 
     def _describe_type(self, column: Field) -> str:

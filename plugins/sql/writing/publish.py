@@ -8,18 +8,18 @@ table. If that step is missed, the next publish drops them.
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection, Sequence
 
-from collect_node.plugin import Retryable, RunSummary, SinkHistory
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import (
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.remedies import Phrase
+from collect_node._plugin.runs import (
     Publication,
     build_superseded_error,
     decide_publication,
     rank_run,
 )
-from collect_node.plugin.tables import (
+from collect_node._plugin.tables import (
     OnDelete,
 )
+from collect_node.plugin import Retryable, RunSummary, SinkHistory
 from plugins.sql.database import PLACEHOLDER, Row, SqlCondition
 from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.newest_rows import (

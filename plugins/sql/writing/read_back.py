@@ -1,4 +1,4 @@
-"""Reads the table of a sink back, and repairs some of its rows; see `collect_node.plugin.copies`.
+"""Reads the table of a sink back, and repairs some of its rows; see `collect_node._plugin.copies`.
 
 Reading changes nothing, and needs no state tables. A repair locks the task's row in `_collect_targets`, which each
 commit and each publish locks too. So the task cannot write between the repair's check of the rows and its commit.
@@ -13,19 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    Columns,
-    Permanent,
-    RecordError,
-    RecordsRefused,
-    Schema,
-    SinkContext,
-    SinkHistory,
-    types,
-)
-from collect_node.plugin.changes import CHANGE, CHANGE_FIELDS
-from collect_node.plugin.copies import (
+from collect_node._plugin import types
+from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
+from collect_node._plugin.copies import (
     BATCH_BYTES,
     BATCH_RECORDS,
     CopyContext,
@@ -34,7 +24,8 @@ from collect_node.plugin.copies import (
     StoredCopy,
     digest_rows,
 )
-from collect_node.plugin.tables import DELETED_AT, OnDelete
+from collect_node._plugin.tables import DELETED_AT, OnDelete
+from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, SinkContext, SinkHistory
 from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or
 from plugins.sql.reading import relation
 from plugins.sql.reading.keyless_scan import SnapshotScan

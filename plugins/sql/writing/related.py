@@ -8,8 +8,8 @@ import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 
+from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, PluginContext, RunSummary
-from collect_node.plugin.tables import OnDelete
 from plugins.capabilities import References
 from plugins.sql.database import Database, split_tables
 from plugins.sql.state_place import StatePlace

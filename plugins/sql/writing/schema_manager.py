@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.time_zones import UTC, UTC_ZONES
+from collect_node._plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable, SinkHistory
-from collect_node.plugin.time_zones import UTC, UTC_ZONES
-from collect_node.plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from plugins.shared.tables.names import ALL_SCHEMAS, split_name
 from plugins.shared.tables.scopes import build_missing_column_error
 from plugins.sql.database import (
@@ -111,7 +111,7 @@ class SchemaManager:
 
     def adopt_zones(self, history: SinkHistory) -> None:
         """Convert times in the zones of the table that has this history."""
-        self.zones = self.context.time_zones.choose_zones(add_server_zone(self._db, history))
+        self.zones = self.context.internal.time_zones.choose_zones(add_server_zone(self._db, history))
 
     def quote_table(self, name: str) -> str:
         return self._db.quote_table(self.schema, name)

@@ -10,11 +10,11 @@ A scope is not trusted. It chooses the names of streams and fields, the types an
 
 from collections.abc import Iterable, Sequence
 
+from collect_node._plugin.changes import PREVIOUS_KEY
+from collect_node._plugin.context import Scope
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Batch, Columns, Permanent, RecordError
-from collect_node.plugin.changes import PREVIOUS_KEY
-from collect_node.plugin.context import Scope
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
-from collect_node.plugin.remedies import Phrase
 from plugins.shared.tables.scopes import build_collation_error, name_main_task
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.ownership import TableClaim, TableOwnership

@@ -18,6 +18,28 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node._plugin.bookmarks import occurs_in_bookmarks
+from collect_node._plugin.changes import Alteration
+from collect_node._plugin.context import TARGET
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
+from collect_node._plugin.data import EncodedRows, SinkContent
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about
+from collect_node._plugin.runs import (
+    Publication,
+    decide_publication,
+    is_same_position,
+    require_position,
+)
+from collect_node._plugin.tables import (
+    STREAM_PLACEHOLDER,
+    OnDeleteOption,
+    ReplaceBy,
+    check_type_names,
+    choose_on_delete,
+    find_ignored_deletes,
+)
+from collect_node._plugin.types import TYPE_WORDS, parse_type
 from collect_node.platform.files import path_exists
 from collect_node.plugin import (
     Batch,
@@ -39,28 +61,6 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from collect_node.plugin.bookmarks import occurs_in_bookmarks
-from collect_node.plugin.changes import Alteration
-from collect_node.plugin.context import TARGET
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
-from collect_node.plugin.data import EncodedRows, SinkContent
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about
-from collect_node.plugin.runs import (
-    Publication,
-    decide_publication,
-    is_same_position,
-    require_position,
-)
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    OnDeleteOption,
-    ReplaceBy,
-    check_type_names,
-    choose_on_delete,
-    find_ignored_deletes,
-)
-from collect_node.plugin.types import TYPE_WORDS, parse_type
 from plugins.capabilities import (
     AcceptsEncodedRows,
     AltersMirrors,

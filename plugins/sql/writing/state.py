@@ -26,16 +26,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.grouping import chunk_by_count
-from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext, SinkHistory
-from collect_node.plugin.bookmarks import advance_bookmarks
-from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.runs import (
+from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.context import NO_SCOPE, Scope
+from collect_node._plugin.runs import (
     encode_position,
     require_current_run,
 )
-from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
-from collect_node.plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
+from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node._plugin.tables import MAX_LISTED_WRITERS, STREAM_PLACEHOLDER
+from collect_node.grouping import chunk_by_count
+from collect_node.plugin import Checkpoint, CollectError, Permanent, RunSummary, SinkContext, SinkHistory
 from plugins.shared.tables.row_marks import RowMark, encode_marks
 from plugins.sql.database import (
     PLACEHOLDER,

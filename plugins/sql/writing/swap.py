@@ -11,8 +11,8 @@ the old table would make all others wait. In each of these cases `plugins.sql.wr
 
 from collections.abc import Sequence
 
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.state import SHARD_COLUMN
 
@@ -115,5 +115,5 @@ async def report_missing_key(ownership: TableOwnership, name: str, key: Sequence
             "several rows have the same key, or none" if error.code == "refused" else "a key is too long for an index"
         )
         text = f"table {name} has all rows, but no primary key ({', '.join(key)}): {cause}"
-        context.report_schema_change(Notice(SCHEMA_CHANGE, name).attach(text))
+        context.internal.report_schema_change(Notice(SCHEMA_CHANGE, name).attach(text))
         await context.alert(f'{text}. To keep the last row of each key, give the sink mode = "upsert" and a key')

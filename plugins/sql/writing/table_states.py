@@ -23,8 +23,8 @@ from typing import Any, Self
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.state_format import STATE_FORMAT
 from collect_node.plugin import Checkpoint, Retryable, SinkHistory
-from collect_node.plugin.state_format import STATE_FORMAT
 from plugins.shared.tables.receipts import Receipts, locate_receipt
 from plugins.shared.tables.row_marks import RowMark, decode_marks
 from plugins.shared.tables.scopes import name_shared_owner

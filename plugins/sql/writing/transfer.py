@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Erasure, Field, Permanent, Retryable, RunSummary, types
-from collect_node.plugin.errors import DestinationNames
-from collect_node.plugin.evolution import SPELLED_KINDS
-from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
-from collect_node.plugin.tables import (
+from collect_node._plugin import types
+from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.evolution import SPELLED_KINDS
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
+from collect_node._plugin.tables import (
     DELETED_AT,
     OnDelete,
     build_foreign_rows_error,
@@ -18,6 +18,7 @@ from collect_node.plugin.tables import (
     explain_kept_rows,
     explain_missed_deletes,
 )
+from collect_node.plugin import Erasure, Field, Permanent, Retryable, RunSummary
 from plugins.sql.database import (
     EVERY_ROW,
     PLACEHOLDER,
@@ -489,7 +490,7 @@ class RowTransfer:
     async def _plan_move(self, name: str, shards: SqlCondition, key: Sequence[str]) -> TableMove:
         if name not in self._staged:
             return TableMove(name=name)
-        if self._schemas.context.task_batch:
+        if self._schemas.context.internal.task_batch:
             await self._require_same_spelling(name)
         return TableMove(
             name=name,
@@ -519,7 +520,7 @@ class RowTransfer:
             if error.code not in ("refused", "schema-changed") or not (old_types_hold and keeps_key):
                 raise
             text = f"table {name} keeps its wider types, because a view or another table depends on it"
-            self._schemas.context.report_schema_change(Notice(SCHEMA_CHANGE, name).attach(text))
+            self._schemas.context.internal.report_schema_change(Notice(SCHEMA_CHANGE, name).attach(text))
             return False
         return True
 

@@ -16,8 +16,8 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import date, timedelta
 from typing import Any
 
+from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES
 from collect_node.plugin import Permanent
-from collect_node.plugin.types import FLOAT_KINDS, INTEGER_RANGES
 from plugins.sql.database import Column, SqlCondition
 from plugins.sql.writing.moves import round_up_all, select_unique_columns
 from plugins.sql.writing.net_changes import STAGED_VALUES, ChangeWriter, RowMove, join_on_key

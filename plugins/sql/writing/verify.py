@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 
 import msgspec
 
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin import Permanent, Position, SinkContext
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plurals import format_count
 from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,

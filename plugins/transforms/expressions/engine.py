@@ -9,10 +9,10 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.time_zones import OFFSET, UTC, load_zone
 from collect_node.platform.machine import find_cpu_clock
 from collect_node.plugin import Permanent
-from collect_node.plugin.remedies import SetOption
-from collect_node.plugin.time_zones import OFFSET, UTC, load_zone
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from collect_node.plugin.options import InvalidOption
+from collect_node._plugin.options import InvalidOption
 from plugins.transforms.expressions.functions import CLOCK_FUNCTIONS, CLOCK_KEYWORDS, ROW_REMEDY, check_function
 from plugins.transforms.expressions.trees import (
     CLOCK,

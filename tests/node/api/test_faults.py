@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from collect_node import AsyncClient
+from collect_node._plugin.changes import TableState
+from collect_node._plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
+from collect_node._plugin.remedies import Rerun
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
-from collect_node.plugin.changes import TableState
-from collect_node.plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
-from collect_node.plugin.remedies import Rerun
 from collect_node.schema.copy import CopyFailure, CopyResult
 from node.core.protocol.jobs import FailedReport, JobKey
 from node.sites.uplink.reports import redact_error

@@ -9,7 +9,7 @@ import pytest
 from bson import Decimal128, ObjectId
 from pymongo import MongoClient
 
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from plugins.mongodb.scopes import TASKS
 from tests.node.copy.conftest import read_error, read_result, run_copy
 from tests.node.copy.nightly_copies import (

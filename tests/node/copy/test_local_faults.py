@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from collect_node._plugin.local_faults import may_be_local
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.local_faults import may_be_local
 from plugins.registry import Registry
 from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.node.copy.conftest import read_result
@@ -95,7 +95,7 @@ def test_a_missing_extra_and_a_wrong_option(monkeypatch: pytest.MonkeyPatch) -> 
         decode_options(options, {"url": 7})
     assert not may_be_local(wrong.value)
 
-    monkeypatch.setattr("collect_node.plugin.options._is_installed", lambda _: False)
+    monkeypatch.setattr("collect_node._plugin.options._is_installed", lambda _: False)
     with pytest.raises(OptionErrors) as missing:
         decode_options(options, {"url": "https://example.org/feed"})
     assert may_be_local(missing.value)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from tests.node.copy.conftest import read_result, run_copy
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore

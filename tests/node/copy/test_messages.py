@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from tests.node.copy.conftest import read_result
 
 pytestmark = pytest.mark.costly

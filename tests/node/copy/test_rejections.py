@@ -1,8 +1,8 @@
 """A sink sums the rejected rows of a source's runs, and counts each run once."""
 
+from collect_node._plugin.bookmarks import advance_bookmarks, decode_bookmarks
+from collect_node._plugin.data import Bookmark
 from collect_node.plugin import RunSummary
-from collect_node.plugin.bookmarks import advance_bookmarks, decode_bookmarks
-from collect_node.plugin.data import Bookmark
 
 
 def test_a_run_adds_its_rejected_rows_once_or_replaces_their_number() -> None:

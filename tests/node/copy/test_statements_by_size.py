@@ -15,7 +15,7 @@ from typing import NamedTuple
 import duckdb
 import pytest
 
-from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from node.execution.jobs.shard_size import SHARD_BYTES
 from node.execution.jobs.small_runs import MAX_RECORDS
 from plugins.mysql.dialect import Mysql

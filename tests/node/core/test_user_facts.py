@@ -2,7 +2,7 @@
 
 import pytest
 
-from collect_node.plugin.runs import rank_run
+from collect_node._plugin.runs import rank_run
 from node.core.user_facts import derive_run_id
 from node.spec.schedule import format_run_instant
 from state.facts import FIRST_RUN

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 import node
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import Range, ShardPlan, Since
-from collect_node.plugin.faults import Fault
 from collect_node.schema.access import TenantPolicy
 from node.core.protocol import messages, wire
 from node.core.protocol.jobs import (

@@ -8,6 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node._plugin.base import read_source
+from collect_node._plugin.copies import ALL_ROWS, CopyContext, RowSelection
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -21,10 +24,7 @@ from collect_node.plugin import (
     SinkContext,
     Source,
 )
-from collect_node.plugin.base import read_source
-from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
-from collect_node.plugin.values import to_json_value
 from collect_node.schema.diff import DiffResult
 from node.row_comparison.comparison import compare_batches
 from node.row_comparison.repair import repair_rows

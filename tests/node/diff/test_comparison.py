@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from collect_node._plugin.arrow import build_array
+from collect_node._plugin.copies import RowSelection, StoredCopy
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, Columns, Field, JsonText, Record, Schema, Type, build_schema, parse_type
-from collect_node.plugin.arrow import build_array
-from collect_node.plugin.copies import RowSelection, StoredCopy
-from collect_node.plugin.values import to_json_value
 from node.row_comparison import comparison, spill
 from node.row_comparison.comparison import compare_batches
 from node.row_comparison.results import ComparisonResult

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from pymongo import MongoClient
 
+from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node.plugin import Batch, Permanent
-from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID
 from node.row_comparison.repair import repair_rows
 from tests.node.diff.routes import DATABASES, Route, summarize

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from collect_node._plugin.copies import StoredCopy
 from collect_node.plugin import Batch
-from collect_node.plugin.copies import StoredCopy
 from node.row_comparison import key_sets
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.copies import ALL_ROWS, RowSelection
+from collect_node._plugin.copies import ALL_ROWS, RowSelection
 from node.diff.jobs import recheck as diff_recheck
 from node.row_comparison.results import ComparisonResult, RowDifference
 

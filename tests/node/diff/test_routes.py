@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.copies import RowSelection
 from collect_node.plugin import Permanent
-from collect_node.plugin.copies import RowSelection
 from tests.node.diff.routes import DATABASES, Route, list_keys, open_sink, summarize
 from tests.plugins.databases import open_session
 from tests.plugins.key_types import KEY_TYPES, SETUP

@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
+from collect_node._plugin.options import Secret
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -33,7 +34,6 @@ from collect_node.plugin import (
     Source,
     Transform,
 )
-from collect_node.plugin.options import Secret
 from plugins.http.source import HttpSource
 from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform

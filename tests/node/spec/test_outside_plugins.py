@@ -59,4 +59,5 @@ def test_a_recursive_option_does_not_stop_the_node_from_announcing_it() -> None:
 
 def test_versions_are_ordered_as_pip_orders_them() -> None:
     versions = ["beta", "0", "1.9", "1.10.dev1", "1.10rc1", "1.10", "2"]
-    assert sorted(versions[::-1], key=rank_version) == versions
+    newest_first = versions[::-1]
+    assert sorted(newest_first, key=rank_version) == versions

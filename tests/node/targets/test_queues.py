@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import Retry
 from node.core.protocol.jobs import FailedReport, JobKey
 from node.core.scheduling.health_checks import CheckVerdict

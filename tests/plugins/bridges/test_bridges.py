@@ -13,6 +13,8 @@ import psutil
 import pytest
 import uvloop
 
+from collect_node._plugin.context import Program
+from collect_node._plugin.types import build_schema
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -24,15 +26,14 @@ from collect_node.plugin import (
     Since,
     SinkContext,
 )
-from collect_node.plugin.context import Program
 from collect_node.plugin.testing import FolderRoots, MemoryMetrics, make_context
-from collect_node.plugin.types import build_schema
 from plugins.bridges.airbyte import AirbyteSource
 from plugins.bridges.json_schema import parse_json_schema
 from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.bridges.step import ProgramStep
 from plugins.shared.options.decoding import OptionErrors, decode_options
+from tests.support.plugin_contexts import change_context
 from tests.support.processes import has_ended
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
@@ -51,9 +52,7 @@ class Bridge:
     async def make_plugin(self, kind: Any, script: str = "", **options: Any) -> Any:
         programs = {"it": Program(("sh", "-c", script) if script else PROGRAM), "gone": Program(("no-such",))}
         plugin, decoded = kind(), decode_options(kind.Options, {"program": "it", **options})
-        await plugin.initialize(
-            msgspec.structs.replace(self.context, options=decoded, programs=programs, metrics=self.metrics)
-        )
+        await plugin.initialize(change_context(self.context, options=decoded, programs=programs, metrics=self.metrics))
         return plugin
 
     @property
@@ -386,7 +385,7 @@ async def test_a_rotated_token_is_stored_however_the_program_ends(bridge: Bridge
     async def raise_alert(text: str, **_: Any) -> None:
         alerts.append(text)
 
-    bridge.context = msgspec.structs.replace(bridge.context, replace_secret=replace_secret, alert=raise_alert)
+    bridge.context = change_context(bridge.context, replace_secret=replace_secret, alert=raise_alert)
     config = {"login": {"refresh_token": "new"}, "refresh_token": "plain"}
     control = {"type": "CONTROL", "control": {"type": "CONNECTOR_CONFIG", "connectorConfig": {"config": config}}}
     old = {"login": {"refresh_token": "old"}, "refresh_token": "old"}
@@ -410,6 +409,6 @@ async def test_a_step_cannot_make_airbyte_run_components(bridge: Bridge) -> None
         decode_options(ProgramStep.Options, table | {"env": {"AIRBYTE_ENABLE_UNSAFE_CODE": "true"}})
     step, programs = ProgramStep(), {"cdk": Program(("/cdk/bin/source-declarative-manifest",))}
     options = decode_options(ProgramStep.Options, table)
-    await step.initialize(msgspec.structs.replace(bridge.context, options=options, programs=programs))
+    await step.initialize(change_context(bridge.context, options=options, programs=programs))
     with pytest.raises(Permanent, match="allow_components"):
         await step.run_program({})

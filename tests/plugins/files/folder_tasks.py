@@ -10,9 +10,9 @@ from typing import Any
 import duckdb
 import pytest
 
+from collect_node._plugin.types import Field, Schema, parse_type
 from collect_node.plugin import Batch, Checkpoint, Erasure, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots
-from collect_node.plugin.types import Field, Schema, parse_type
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.sftp_store import SftpStore

@@ -18,6 +18,7 @@ from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
 from tests.plugins.sample_data import make_request
 from tests.support.file_sinks import R1
+from tests.support.plugin_contexts import change_context
 
 
 def make_batch(records: Any, schema: Schema | None = None) -> Batch:
@@ -80,7 +81,7 @@ class ParquetTask:
     @contextlib.asynccontextmanager
     async def open_sink(self) -> Any:
         sink = ParquetSink()
-        context = msgspec.structs.replace(
+        context = change_context(
             make_context(ParquetSink.Options(**{"path": "out", **self.options}), roots=FolderRoots(self.base)),
             report_schema_change=self.changes.append,
             count_changed_values=lambda name, reason, count: self.changed_values.update({(name, reason): count}),

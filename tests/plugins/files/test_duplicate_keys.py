@@ -8,8 +8,8 @@ import pyarrow as pa  # noqa: F401 -- small files are read as columns only if it
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.duplicate_keys import has_all_members
 from collect_node.plugin import CollectContext, Columns
-from collect_node.plugin.duplicate_keys import has_all_members
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.json import JsonSource
 from plugins.files.formats.jsonl import JsonlSource

@@ -12,8 +12,8 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin import Checkpoint, Permanent, PositionMoved, RecordError, Retryable, RunSummary, SinkContext
-from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink

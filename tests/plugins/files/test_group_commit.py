@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, Erasure, Permanent, PositionMoved, Record, RunSummary, SinkContext
 from node.core.protocol.jobs import JobKey, JobReport, TaskBatchMembership, TaskPast
@@ -38,6 +37,7 @@ from tests.plugins.buckets import PLACES, Place, open_place
 from tests.plugins.files.folder_tasks import CHANGES, DATABASE, READERS, READS, Task, crash_during, watch_store
 from tests.support.file_sinks import make_batch, make_sink
 from tests.support.group_commits import PagesSource, count_stored
+from tests.support.plugin_contexts import change_context
 
 pytestmark = pytest.mark.costly
 
@@ -89,7 +89,7 @@ class Folder(Task):
         sink = await make_sink(self.base, self.kind, **self.options)
         commits = {
             RunCommit(
-                plugin=replace(sink.context, task_batch="b"),
+                plugin=change_context(sink.context, task_batch="b"),
                 shard=SinkContext(task=name_task(number), run=FIRST_RUN, shard="0"),
                 batches=[make_batch([{"id": number}], None, "end")],
                 to=Checkpoint("end"),

@@ -10,7 +10,6 @@ from typing import Any
 
 import openpyxl
 import pytest
-from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.testing import FolderRoots, check_source, make_context
@@ -21,6 +20,7 @@ from plugins.files.formats.json import JsonSource
 from plugins.shared.options.decoding import decode_options
 from tests.plugins.sample_data import make_request
 from tests.support.bank_statements import FOOTER, HEADER, TITLE, make_table, parse_table
+from tests.support.plugin_contexts import change_context
 
 UNITS = ",,,EUR,2002=100\n"
 FOOTNOTES = '\n\nFootnotes:\n1,"A "basket", of goods"\n2,"Revised"\n'
@@ -49,7 +49,7 @@ async def read_file(path: Path, stream: str = "", **options: Any) -> Outcome:
     request = make_request(stream=stream, hints={"shards": 3})
     chosen = decode_options(plugin.Options, {"path": path.name, **options})
     context = make_context(chosen, roots=FolderRoots(path.parent))
-    await source.initialize(replace(context, warn=outcome.warnings.append, note=outcome.notes.append))
+    await source.initialize(change_context(context, warn=outcome.warnings.append, note=outcome.notes.append))
     try:
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan)):

@@ -6,9 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.plugin import Permanent, tree
+from collect_node._plugin import tree
+from collect_node._plugin.tree import OutsideRoot, Tree
+from collect_node.plugin import Permanent
 from collect_node.plugin.testing import FolderRoots
-from collect_node.plugin.tree import OutsideRoot, Tree
 from plugins.files.stores.store import FolderStore
 from plugins.sqlite.dialect import Sqlite
 

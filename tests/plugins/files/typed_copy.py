@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.exact_json import to_json
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -22,7 +23,6 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
 )
-from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.parquet_sink import ParquetSink
 from tests.plugins.sample_data import make_request, read_published_parquet

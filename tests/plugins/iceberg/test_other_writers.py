@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 from pyiceberg.catalog.sql import SqlCatalog
 
+from collect_node._plugin.base import read_source
 from collect_node.plugin import Permanent
-from collect_node.plugin.base import read_source
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.iceberg.plugin import IcebergOptions, IcebergSource
 from tests.plugins.iceberg.equality_deletes import create_table, delete_rows

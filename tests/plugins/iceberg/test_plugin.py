@@ -20,6 +20,9 @@ from pyiceberg.table import Table
 from pyiceberg.typedef import Record as Partition
 from pyiceberg.types import StringType
 
+from collect_node._plugin import arrow, types
+from collect_node._plugin.base import read_source
+from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -30,13 +33,9 @@ from collect_node.plugin import (
     RunSummary,
     Schema,
     SinkContext,
-    arrow,
     build_schema,
-    types,
 )
-from collect_node.plugin.base import read_source
 from collect_node.plugin.testing import TASK_ID, FolderRoots, SinkTarget, check_sink
-from collect_node.plugin.values import convert_value, to_json_value
 from plugins.iceberg.plugin import IcebergOptions, IcebergSink, IcebergSource
 from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.iceberg.catalogs import KINDS, Place, place

@@ -5,10 +5,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
+from collect_node._plugin.options import InvalidOption
 from collect_node.plugin import Permanent, Retryable
-from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.testing import make_context
 from collect_node.schema.connections import TlsFiles
 from plugins.kafka.connection import KafkaConnection
@@ -16,6 +15,7 @@ from plugins.kafka.options import KafkaOptions
 from plugins.shared.network.net import NetworkRules, Route
 from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY, ProcessPolicy
 from tests.plugins.kafka.topics import ScratchTopic
+from tests.support.plugin_contexts import change_context
 from tests.support.ports import reserve_ports
 from tests.support.servers import KAFKA_LISTENERS
 
@@ -37,7 +37,7 @@ async def read_ends(
     rules = NetworkRules(allow=["127.0.0.1/32", "::1"], policy=policy)
     rules.route = Route(tls=TlsFiles(ca=ca) if ca else None)
     options = KafkaOptions(url=url, password=password)
-    connection = KafkaConnection(replace(make_context(options), network=rules, **context))
+    connection = KafkaConnection(change_context(make_context(options), network=rules, **context))
     try:
         topic = await connection.describe_topic(options.topic)
         return await connection.list_offsets(topic.name, range(topic.partitions), "committed")

@@ -12,6 +12,8 @@ from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangeStep, TableOrigin
+from collect_node._plugin.types import TEXT
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -27,9 +29,7 @@ from collect_node.plugin import (
     TableError,
     WriterFenced,
 )
-from collect_node.plugin.changes import ChangeStep, TableOrigin
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
-from collect_node.plugin.types import TEXT
 from plugins.kafka import sink as sink_module
 from plugins.kafka.sink import KafkaSink, KafkaSinkOptions
 from plugins.kafka.state import StoredPosition

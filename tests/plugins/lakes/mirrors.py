@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from collect_node._plugin.changes import ChangeStep
 from collect_node.plugin import Batch, Checkpoint, Record, Schema, SinkContext, build_schema
-from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import TASK_ID
 from plugins.changes.batches import build_record_schema
 from plugins.lakes.sink import LakeSink

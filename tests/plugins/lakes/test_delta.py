@@ -13,9 +13,9 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
+from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Permanent, RecordsRefused, build_schema
 from collect_node.plugin.testing import TASK_ID, FolderRoots, check_failure, check_source
-from collect_node.plugin.values import to_json_value
 from plugins.delta import table as delta_table
 from plugins.delta.plugin import DeltaSource, DeltaSourceOptions
 from plugins.files.stores.bucket import build_storage_options

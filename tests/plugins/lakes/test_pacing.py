@@ -9,15 +9,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.context import WriteReport
+from collect_node._plugin.copies import CopyContext
 from collect_node.plugin import Permanent, RunSummary
-from collect_node.plugin.context import WriteReport
-from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.testing import TASK_ID
 from plugins.lakes import pacing
 from plugins.lakes import sink as lake_sink
 from plugins.lakes.sink import LakeSink
 from tests.plugins.lakes.formats import FORMATS, Lake
 from tests.plugins.lakes.mirrors import Mirror
+from tests.support.plugin_contexts import change_context
 
 pytestmark = pytest.mark.costly
 
@@ -37,7 +38,7 @@ class TimedLake(Lake):
     async def create_sink(self, name: str = "t", **options: Any) -> LakeSink[Any]:
         sink = await super().create_sink(name, **{"rewrite_gb_per_day": GB_PER_DAY, **options})
         services: dict[str, Any] = {"report_writes": self.reports.append, "warn": self.warnings.append}
-        await sink.initialize(replace(sink.context, clock=lambda: self.now, **services))
+        await sink.initialize(change_context(sink.context, clock=lambda: self.now, **services))
         return sink
 
     def measure_files(self) -> int:

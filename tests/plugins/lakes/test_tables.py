@@ -16,6 +16,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyiceberg.catalog.sql import SqlCatalog
 
+from collect_node._plugin import types
+from collect_node._plugin.arrow import from_arrow_schema, from_arrow_type, list_json_values
+from collect_node._plugin.base import read_source
+from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
+from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,
@@ -27,11 +32,7 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
     build_schema,
-    types,
 )
-from collect_node.plugin.arrow import from_arrow_schema, from_arrow_type, list_json_values
-from collect_node.plugin.base import read_source
-from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.testing import (
     TASK_ID,
     FolderRoots,
@@ -42,7 +43,6 @@ from collect_node.plugin.testing import (
     make_context,
     make_records,
 )
-from collect_node.plugin.values import convert_value, to_json_value
 from plugins.lakes import merging
 from plugins.lakes.state import TaskFolder
 from tests.plugins.generated_types import TYPES, generate_values

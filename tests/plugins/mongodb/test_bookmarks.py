@@ -2,8 +2,8 @@
 
 import pytest
 
+from collect_node._plugin.data import Bookmark
 from collect_node.plugin import Batch, CollectError
-from collect_node.plugin.data import Bookmark
 from collect_node.plugin.table_suite import SinkDriver
 from tests.plugins.shared.tables.stores import MongoStore
 

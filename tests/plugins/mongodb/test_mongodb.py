@@ -17,6 +17,7 @@ from bson.datetime_ms import DatetimeMS
 from pymongo import AsyncMongoClient, MongoClient
 from pymongo.errors import ConfigurationError
 
+from collect_node._plugin.changes import ChangeContext
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -34,7 +35,6 @@ from collect_node.plugin import (
     SinkContext,
     build_schema,
 )
-from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.testing import SinkTarget, check_sink, make_context
 from plugins.mongodb import staging
 from plugins.mongodb.changes import MongoChanges

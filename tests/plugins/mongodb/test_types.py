@@ -3,9 +3,9 @@
 import bson
 import pytest
 
+from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.evolution import RESPELLED_KEY
 from collect_node.plugin import Field, JsonText, Schema, parse_type
-from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node.plugin.evolution import RESPELLED_KEY
 from plugins.mongodb.types import DocumentEncoder
 
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import CHANGE, OLD_ROW, ChangeContext
 from collect_node.plugin import CollectContext, CollectRequest, ShardPlan
-from collect_node.plugin.changes import CHANGE, OLD_ROW, ChangeContext
 from collect_node.plugin.testing import make_context
 from plugins.postgresql.changes import PostgresqlChanges
 from tests.plugins.databases import ScratchDatabase

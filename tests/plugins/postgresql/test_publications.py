@@ -5,8 +5,8 @@ import re
 import asyncpg
 import pytest
 
+from collect_node._plugin.changes import ChangeContext
 from collect_node.plugin import Permanent
-from collect_node.plugin.changes import ChangeContext
 from plugins.postgresql.changes import PostgresqlChanges
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.postgresql.sources import open_source

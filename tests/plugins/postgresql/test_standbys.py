@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node import RunFailed
+from collect_node._plugin.changes import ChangeContext, ChangePosition, TableState
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Retryable, ShardPlan
-from collect_node.plugin.changes import ChangeContext, ChangePosition, TableState
 from plugins.postgresql.visibility import LoadSnapshot, TransactionSnapshot, wait_for_primary
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.postgresql.sources import open_source

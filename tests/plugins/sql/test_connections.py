@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.copies import CopyContext
 from collect_node.plugin import Batch, Checkpoint, Permanent, Retryable, RunSummary, SinkContext
-from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.table_suite import SinkDriver
 from collect_node.plugin.testing import make_context
 from plugins.mysql.binlog_stream import BinlogStream

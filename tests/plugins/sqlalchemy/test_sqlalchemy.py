@@ -18,6 +18,11 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from collect_node._plugin import ordering
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
+from collect_node._plugin.exact_json import from_json, to_json
+from collect_node._plugin.options import InvalidOption
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -31,12 +36,7 @@ from collect_node.plugin import (
     Since,
     SinkContext,
     build_schema,
-    ordering,
 )
-from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
-from collect_node.plugin.exact_json import from_json, to_json
-from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
 from collect_node.schema.connections import ConnectionSpec
 from node.row_comparison.repair import repair_rows

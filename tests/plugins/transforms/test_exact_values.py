@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.types import build_schema
 from collect_node.plugin import Batch, JsonText, Record
-from collect_node.plugin.types import build_schema
 from plugins.transforms.exact_values import ExactValues
 
 SCHEMA = build_schema(("id",), id="int32", price="decimal(12,2)", day="date", data="binary", more="json")

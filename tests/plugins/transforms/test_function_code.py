@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.functions import InvalidFunction
+from collect_node._plugin.functions import InvalidFunction
 from node.spec.functions import pin_function
 from node.spec.problems import SpecProblems
 from plugins.transforms.function_code import FunctionCode, find_digest

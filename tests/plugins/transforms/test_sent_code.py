@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.functions import InvalidFunction
-from collect_node.plugin.local_faults import may_be_local
+from collect_node._plugin.functions import InvalidFunction
+from collect_node._plugin.local_faults import may_be_local
 from collect_node.schema.code import CodeBundle
 from plugins.transforms.sent_code import SentCode, check_bundle
 

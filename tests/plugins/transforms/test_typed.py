@@ -13,13 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from collect_node._plugin.arrow import build_array
+from collect_node._plugin.arrow_values import ColumnConverter
+from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.types import TEXT, build_schema, parse_type
+from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Columns, Field, JsonText, Permanent, Schema
-from collect_node.plugin.arrow import build_array
-from collect_node.plugin.arrow_values import ColumnConverter
-from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.testing import make_context
-from collect_node.plugin.types import TEXT, build_schema, parse_type
-from collect_node.plugin.values import convert_value, to_json_value
 from node.execution.host.records import protect_verbatim_fields
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 from plugins.transforms.operations import LAYOUT_WORDS

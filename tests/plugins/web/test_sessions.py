@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from aiohttp import web
 
@@ -18,6 +17,7 @@ from plugins.web.crawl import CrawlSource
 from plugins.web.options import CrawlOptions
 from tests.page.browser import NEEDS_BROWSER
 from tests.plugins.web.shop import PASSWORD, USER, Shop, build_pdf, serve_shop
+from tests.support.plugin_contexts import change_context
 
 FIELDS = {"sku": ".sku", "stock": ".stock", "manual": "a.manual@href"}
 
@@ -34,7 +34,7 @@ class Crawl:
         context = make_context(decoded, http=self.shop.api.pool.get_session)
         source, request = CrawlSource(), CollectRequest(task="t", run="r")
         await source.initialize(
-            msgspec.structs.replace(context, warn=self.warnings.append, budget=self.shop.api, **self._context)
+            change_context(context, warn=self.warnings.append, budget=self.shop.api, **self._context)
         )
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan)):

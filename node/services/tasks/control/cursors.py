@@ -5,8 +5,9 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Source, ordering
-from collect_node.plugin.spelling import spell_exactly_like
+from collect_node._plugin import ordering
+from collect_node._plugin.spelling import spell_exactly_like
+from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams

@@ -7,7 +7,8 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from collect_node.plugin import Source, ordering
+from collect_node._plugin import ordering
+from collect_node.plugin import Source
 from collect_node.schema.batches import is_generated_batch
 from collect_node.schema.spec import TaskSpec, is_instant
 from node.core.task_view import TaskReader

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import msgspec
 from aiohttp import web
 
-from collect_node.plugin.context import TARGET
+from collect_node._plugin.context import TARGET
 from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetPage, TargetState
 from collect_node.schema.tasks import DeletionReport

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 
 import msgspec
 
+from collect_node._plugin.changes import RowCount
+from collect_node._plugin.faults import NO_FAULT, OTHER_WRITER, REPLACE_SINK
+from collect_node._plugin.remedies import format_target_option
+from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import RoutesChanges, Source
-from collect_node.plugin.changes import RowCount
-from collect_node.plugin.faults import NO_FAULT, OTHER_WRITER, REPLACE_SINK
-from collect_node.plugin.remedies import format_target_option
-from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
 from collect_node.schema.sites import Site

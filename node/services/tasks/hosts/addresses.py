@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from collect_node._plugin.hosts import InvalidHost, normalize_host
 from collect_node.plugin import CollectError
-from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
 from node.calls import Call, CheckConnectionAddress, handles

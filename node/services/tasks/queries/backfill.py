@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import ordering
-from collect_node.plugin.spelling import spell_exactly_like
-from collect_node.plugin.text_times import has_zone
+from collect_node._plugin import ordering
+from collect_node._plugin.spelling import spell_exactly_like
+from collect_node._plugin.text_times import has_zone
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states

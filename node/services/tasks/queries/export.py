@@ -7,9 +7,9 @@ from typing import Annotated
 import msgspec
 from aiohttp import web
 
+from collect_node._plugin.data import ExportPiece
 from collect_node.platform import find_isolation_problem
 from collect_node.plugin import Permanent
-from collect_node.plugin.data import ExportPiece
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import Task

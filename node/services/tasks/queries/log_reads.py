@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node.plugin.times import parse_instant
+from collect_node._plugin.times import parse_instant
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ErrorEntry, LogEntry, Task
 from node.api.response import JSON, NDJSON

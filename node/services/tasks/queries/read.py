@@ -9,8 +9,8 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.faults import name_host
+from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.faults import name_host
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import (
     TERMINAL,

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Annotated
 
+from collect_node._plugin.faults import name_host
 from collect_node.grouping import group_pairs
-from collect_node.plugin.faults import name_host
 from collect_node.schema.results import NodeTime, RunReport, ShardTime, TargetLatency
 from collect_node.schema.tasks import ErrorEntry, Run, Shard, Task, TaskEndpoint
 from collect_node.site_status import explain_site_runs

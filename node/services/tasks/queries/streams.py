@@ -15,11 +15,11 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
+from collect_node._plugin.changes import ChangePosition
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import Notice
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Schema
-from collect_node.plugin.changes import ChangePosition
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.notices import Notice
 from collect_node.schema.tasks import (
     LogEntry,
     Run,

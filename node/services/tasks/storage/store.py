@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import FULL_REFRESH
-from collect_node.plugin.remedies import Rerun
+from collect_node._plugin.faults import FULL_REFRESH
+from collect_node._plugin.remedies import Rerun
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
 from node.core import user_facts

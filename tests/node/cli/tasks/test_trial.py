@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from collect_node._plugin.options import Secret
 from collect_node.plugin import Batch, PluginContext, PluginOptions, RecordError, Transform
-from collect_node.plugin.options import Secret
 from node.cli.app import run_command
 from plugins.registry import Registry
 from plugins.starter.source import StarterSource

@@ -14,9 +14,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node import InvalidInput, copy, read
+from collect_node._plugin.arrow import serialize_table
 from collect_node.client.frames import PIECE_BYTES, TypedColumn, cut_frame
 from collect_node.client.rows import normalize_row
-from collect_node.plugin.arrow import serialize_table
 
 NOON = dt.datetime(2024, 1, 31, 12)  # noqa: DTZ001 -- it stands for a time without a zone
 BERLIN = pd.to_datetime([NOON, None]).tz_localize("Europe/Berlin")

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_node_info, make_spec
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import Fault
 from collect_node.plugin import ShardPlan
-from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
 from gossip.member import MemberState

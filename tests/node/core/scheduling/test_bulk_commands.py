@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from pyroaring import BitMap
 
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from gossip.member import MemberState
 from node.core import user_facts
 from node.core.counts import find_submission_end, split_bulk_tasks

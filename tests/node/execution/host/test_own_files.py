@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from collect_node._plugin.tree import OutsideRoot
 from collect_node.plugin import Permanent
-from collect_node.plugin.tree import OutsideRoot
 from node.backup.objects import generate_keys
 from node.config.config import load_config
 from node.execution.host.roots import FolderRoots, build_roots

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
+from collect_node._plugin.changes import PREVIOUS_KEY, UNCHANGED, ChangeStep
 from collect_node.plugin import Batch, Schema
-from collect_node.plugin.changes import PREVIOUS_KEY, UNCHANGED, ChangeStep
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, Job, JobKey, Replay
 from node.execution.host.plugins import JobPlugins

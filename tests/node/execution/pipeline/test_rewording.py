@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 import pytest
 
+from collect_node._plugin.notices import ADDED_COLUMN, REWIND, ROWS_DIFFER, SCHEMA_CHANGE, Notice, read_schema_change
 from collect_node.plugin import Since
-from collect_node.plugin.notices import ADDED_COLUMN, REWIND, ROWS_DIFFER, SCHEMA_CHANGE, Notice, read_schema_change
 from collect_node.schema.tasks import Run
 from node.core.protocol.wire import WireReport
 from node.error_summary import normalize_error

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import CURSOR_MOVED
+from collect_node._plugin.data import Bookmark
 from collect_node.plugin import ShardPlan, SinkHistory
-from collect_node.plugin.bookmarks import CURSOR_MOVED
-from collect_node.plugin.data import Bookmark
 from node.core.protocol.jobs import BookmarkDraft, Job, JobKey, TaskPast, hash_position
 from node.core.protocol.wire import WireReport
 from node.core.starts.answers import StartAction

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from collect_node import AsyncClient
-from collect_node.plugin.changes import ChangePosition, TableState, build_stop_alert
+from collect_node._plugin.changes import ChangePosition, TableState, build_stop_alert
 from collect_node.schema.alerts import AlertExample
 from node.calls import find_handlers
 from node.core.protocol.jobs import JobCounts

@@ -15,7 +15,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as text_format
 
 from collect_node import AsyncClient
-from collect_node.plugin.faults import Fault
+from collect_node._plugin.faults import Fault
 from collect_node.schema.tasks import Task
 from node.core.scheduling.results import MAX_COUNTED_CAUSES, RunCounters
 from node.service import Metric, Service

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin.data import ExportPiece
+from collect_node._plugin.data import ExportPiece
 from node.execution.host.roots import FolderRoots
 from node.problems import Refused
 from node.services.tasks.queries.export import Exporter, ReadExportPiece, stream_export

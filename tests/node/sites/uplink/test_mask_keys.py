@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import SinkTraits
+from collect_node._plugin.traits import SinkTraits
 from collect_node.schema.sites import AssignedSink, Assignment
 from node.calls import Call, find_handlers
 from node.core.protocol.jobs import TaskPast

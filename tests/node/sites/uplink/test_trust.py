@@ -6,7 +6,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node.plugin import Permanent, SinkTraits
+from collect_node._plugin.traits import SinkTraits
+from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.sites import SITE_PROTOCOL, AssignedSink, Assignment, SyncAnswer
 from collect_node.schema.spec import PlacementSpec

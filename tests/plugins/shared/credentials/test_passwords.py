@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 from aiohttp import test_utils, web
 from msgspec.json import encode
-from msgspec.structs import replace
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin.testing import make_context
@@ -23,6 +22,7 @@ from plugins.sql.connection import SqlOptions, connect_database
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import SERVERS, ScratchDatabase
 from tests.support.failing_tasks import run_and_get_error
+from tests.support.plugin_contexts import change_context
 
 
 def issue_password(database: ScratchDatabase, user: str) -> str:
@@ -55,7 +55,7 @@ async def test_each_new_connection_has_the_present_password(request: pytest.Fixt
     database = ScratchDatabase(request.getfixturevalue(server))
     with create_user(database) as (user, url):
         password = Renewable("the password", lambda: (issue_password(database, user), Issued(())), lifetime=0)
-        context = replace(make_context(SqlOptions(url=url, password=password.read())), password=password)
+        context = change_context(make_context(SqlOptions(url=url, password=password.read())), password=password)
         for _ in range(2):
             db = await connect_database(context, pooled=False)
             await db.close()

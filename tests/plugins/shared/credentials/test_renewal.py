@@ -14,8 +14,8 @@ import pytest
 from aiohttp import test_utils, web
 from msgspec.structs import replace
 
+from collect_node._plugin.context import AwsKeys
 from collect_node.plugin import CollectError, Permanent, Retryable
-from collect_node.plugin.context import AwsKeys
 from collect_node.plugin.testing import make_context
 from plugins.delta.plugin import DeltaSourceOptions
 from plugins.delta.table import DeltaLakeTable
@@ -28,6 +28,7 @@ from plugins.shared.credentials.commands import SecretCommand
 from plugins.shared.credentials.renewal import MAX_MASKED, Issued, Renewable
 from tests.plugins.buckets import Files
 from tests.plugins.lakes.delta_tables import write_deletion_vector, write_table_by_hand
+from tests.support.plugin_contexts import change_context
 
 
 class Issuer:
@@ -149,7 +150,7 @@ async def test_an_open_delta_table_changes_to_renewed_keys(s3: str, tmp_path: Pa
     upload_masked_table(Files(s3), tmp_path)
     current = [AwsKeys("me", "secret")]
     role = Renewable("the role", lambda: (current[0], Issued(())), lifetime=0)
-    context = replace(make_context(DeltaSourceOptions(path="s3://files/t", s3=S3(endpoint=s3))), aws_keys=role)
+    context = change_context(make_context(DeltaSourceOptions(path="s3://files/t", s3=S3(endpoint=s3))), aws_keys=role)
     table = await DeltaLakeTable.open(context)
     snapshot = await asyncio.to_thread(table.load)
     assert snapshot is not None

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node.plugin import RunSummary, ordering
-from collect_node.plugin.runs import Publication, decide_publication, select_published_runs
+from collect_node._plugin import ordering
+from collect_node._plugin.runs import Publication, decide_publication, select_published_runs
+from collect_node.plugin import RunSummary
 
 IDS = [
     "0-submit",

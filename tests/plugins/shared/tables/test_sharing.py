@@ -12,9 +12,9 @@ import duckdb
 import msgspec
 import pytest
 
+from collect_node._plugin.types import Field, Schema, Type
 from collect_node.plugin import Batch, Record
 from collect_node.plugin.table_suite import TABLE, SinkDriver
-from collect_node.plugin.types import Field, Schema, Type
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.core.protocol.wire import pack_report
 from node.execution.host.loop import TimeSlice

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.copies import RowSelection
 from collect_node.plugin import CollectContext, Permanent, Record, ShardPlan
-from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.reading import scan

@@ -18,12 +18,13 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Columns, Range, RecordsRefused, Schema, Since, arrow
-from collect_node.plugin.evolution import SchemaEvolution
-from collect_node.plugin.exact_json import JsonText, from_json
+from collect_node._plugin import arrow
+from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.exact_json import JsonText, from_json
+from collect_node._plugin.types import Type, parse_type
+from collect_node._plugin.values import convert_value, to_json_value
+from collect_node.plugin import Batch, CollectContext, Columns, Range, RecordsRefused, Schema, Since
 from collect_node.plugin.testing import FolderRoots, make_context
-from collect_node.plugin.types import Type, parse_type
-from collect_node.plugin.values import convert_value, to_json_value
 from plugins.sql.reading import scan
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.databases import Session, open_session

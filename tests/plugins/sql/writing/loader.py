@@ -6,8 +6,8 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
-from msgspec.structs import replace
 
+from collect_node._plugin.arrow import build_array
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -19,10 +19,10 @@ from collect_node.plugin import (
     Schema,
     SinkContext,
 )
-from collect_node.plugin.arrow import build_array
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sql.writing.warehouse import SERVERS, Warehouse, open_warehouse
+from tests.support.plugin_contexts import change_context
 
 
 class Loader:
@@ -39,7 +39,7 @@ class Loader:
 
         sink, options = SqlSink(), SqlSink.Options(url=self.warehouse.url, table=self.table)
         await sink.initialize(
-            replace(
+            change_context(
                 make_context(options, roots=FolderRoots(self.warehouse.folder)),
                 alert=alert,
                 report_schema_change=self.told.append,

@@ -17,6 +17,9 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.arrow import build_array
+from collect_node._plugin.changes import ChangeStep
+from collect_node._plugin.context import Scope
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -32,9 +35,6 @@ from collect_node.plugin import (
     SinkContext,
     parse_type,
 )
-from collect_node.plugin.arrow import build_array
-from collect_node.plugin.changes import ChangeStep
-from collect_node.plugin.context import Scope
 from collect_node.plugin.testing import make_context
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sql.writing.site_warehouse import DIALECTS, Warehouse

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from collect_node._plugin.changes import CHANGE, UNCHANGED, ChangeStep
 from collect_node.plugin import Batch, Checkpoint, Record, RecordsRefused, SinkContext, build_schema
-from collect_node.plugin.changes import CHANGE, UNCHANGED, ChangeStep
 from collect_node.plugin.testing import make_context
 from plugins.sql.writing.writer import MAX_REFUSALS
 from tests.plugins.sql.writing.site_warehouse import DIALECTS, Warehouse

@@ -5,12 +5,12 @@ import datetime as dt
 from typing import Any
 
 import pyarrow as pa
-from msgspec.structs import replace
 
+from collect_node._plugin.arrow import build_array
 from collect_node.plugin import Batch, Columns, Record, Schema
-from collect_node.plugin.arrow import build_array
 from collect_node.plugin.testing import make_context
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
+from tests.support.plugin_contexts import change_context
 
 START = dt.datetime(2024, 2, 29, 23, 30, tzinfo=dt.UTC)
 NO_SCHEMA = Schema()
@@ -18,7 +18,7 @@ NO_SCHEMA = Schema()
 
 def create_transform(**options: Any) -> FieldsTransform:
     transform = FieldsTransform()
-    asyncio.run(transform.initialize(replace(make_context(FieldsOptions(**options)), load_time=START)))
+    asyncio.run(transform.initialize(change_context(make_context(FieldsOptions(**options)), load_time=START)))
     return transform
 
 

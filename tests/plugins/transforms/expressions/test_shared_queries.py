@@ -10,16 +10,16 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
+from collect_node._plugin.types import parse_type
 from collect_node.plugin import Batch, Field, Record, Schema
 from collect_node.plugin.testing import make_context
-from collect_node.plugin.types import parse_type
 from plugins.transforms.expressions import evaluation, shared_queries
 from plugins.transforms.expressions.binding import ExpressionBinder
 from plugins.transforms.expressions.shared_queries import SharedQueries
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 from tests.plugins.transforms.expressions.support import NO_SCHEMA, START, list_values
+from tests.support.plugin_contexts import change_context
 from tests.support.waiting import HANG_TIMEOUT
 
 Job = Callable[[], Batch]
@@ -35,7 +35,7 @@ def create_job(
     **compute: str,
 ) -> Job:
     context = make_context(FieldsOptions(compute=compute))
-    context = replace(context, load_time=START + dt.timedelta(days=day), time_zone=zone, shared=shared)
+    context = change_context(context, load_time=START + dt.timedelta(days=day), time_zone=zone, shared=shared)
     transform = FieldsTransform()
     asyncio.run(transform.initialize(context))
     return lambda: transform.apply(Batch("", records, None, 1, schema=schema))

@@ -1,0 +1,509 @@
+"""What the node provides to a plugin: folders, the network, rate limits, locks, a cache, metrics and alerts."""
+
+import hashlib
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hashable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from collect_node._plugin.faults import NO_FAULT, Fault
+from collect_node._plugin.remedies import Rerun
+from collect_node._plugin.time_zones import TimeZones
+from collect_node._plugin.tree import Tree
+
+ValueT_co = TypeVar("ValueT_co", covariant=True)
+
+SecretHosts = Mapping[str, Sequence[str] | None]
+"""The value of a secret -> the hosts that it is bound to. None: it may go to any host."""
+
+SOURCE_SITE = "_source_site"
+"""The name under which a site sends a field `_site` of its source."""
+SITE = "_site"
+"""The field that names the site of a record; see `Scope`."""
+TARGET = "_target"
+"""The field that names the target of a record."""
+_PLAIN_FOLDER = re.compile(r"(?!(con|prn|aux|nul|com\d|lpt\d)$)[a-z0-9][a-z0-9_-]{0,62}")
+
+MAX_DOWNLOAD = 10 << 30
+"""Bytes. The default of `[network] max_download`."""
+
+
+class Scope(msgspec.Struct, frozen=True):
+    """The part of a shared destination that a sink may replace, delete and count: the rows with `value` in `column`.
+
+    Each record has that value, and the column is the first of any key. Each scope has its own task id. Its records are
+    not trusted. A scope without a value is false, and stands for the whole destination.
+
+    Attributes:
+        column: An underscore and a noun in lower case, such as `_site`.
+        value: For a site, at most 63 characters, which are valid as the name of a folder. For a target, at most 255.
+
+    """
+
+    column: str = ""
+    value: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+    @property
+    def noun(self) -> str:
+        """What messages call the scope, such as "site"."""
+        return self.column.removeprefix("_")
+
+    @property
+    def folder(self) -> str:
+        """A name that is valid in any file system, and differs from that of any other scope in more than case."""
+        if self.column == SITE or _PLAIN_FOLDER.fullmatch(self.value):
+            return self.value
+        readable = "-".join(re.findall("[a-z0-9]+", self.value.lower()))[-40:].lstrip("-")
+        return f"{readable}~{hashlib.blake2b(self.value.encode(), digest_size=6).hexdigest()}"
+
+
+NO_SCOPE = Scope()
+
+
+class Roots(Protocol):
+    """The folders that plugins may use. Paths have the form `root:relative`; without a root the root is `default`."""
+
+    def resolve(self, path: str) -> Path:
+        """Return the absolute path. Raises Permanent (code "path") if the root is unknown or the path leaves it."""
+
+    def open_tree(self, path: str) -> tuple[Tree, str]:
+        """Return the root as a `Tree`, which no link can lead out of, and the path in it. Raises as `resolve`."""
+
+
+class Metrics(Protocol):
+    """Counters of a plugin. The node's metrics show them under the plugin's name."""
+
+    def count(self, name: str, amount: int = 1) -> None:
+        """Add `amount` to the counter with this name."""
+
+
+class RaiseAlert(Protocol):
+    """Alerts the operators while the run continues. The alert is resolved an hour after the last call.
+
+    `recurring`: each run raises it while its cause lasts, so it ends when a later run succeeds without it.
+    `resolved`: the cause is gone, so end the alert with this text now.
+    `fault`: what the alert is about. With the cause `TABLE_STOPPED`, it lasts while that table is stopped.
+    """
+
+    async def __call__(
+        self,
+        text: str,
+        *,
+        critical: bool = False,
+        recurring: bool = False,
+        resolved: bool = False,
+        fault: Fault = NO_FAULT,
+    ) -> None: ...
+
+
+async def _ignore_alert(text: str, **_: object) -> None:
+    """Do nothing: only a node has alert receivers."""
+
+
+def _ignore_notice(*_: Any) -> None:
+    """Do nothing: only a node has runs."""
+
+
+class WriteReport(NamedTuple):
+    """What a sink has written to one `place`, such as its path.
+
+    Attributes:
+        day_bytes: The bytes that all runs of the task have written there in the last 24 hours.
+        wait: Why committed records are not visible yet; "" if all are.
+        waits_since: When the first of them was committed, in seconds since the epoch; 0 if all are visible.
+
+    """
+
+    place: str
+    day_bytes: int
+    wait: str = ""
+    waits_since: float = 0
+
+
+class Budget(Protocol):
+    """The rate limit of this shard. A source with `limits_own_rate` awaits it before each request."""
+
+    async def take(self, amount: float = 1) -> None:
+        """Wait until the rate limit allows `amount` more requests."""
+
+
+class Permit(msgspec.Struct):
+    """Allows one request. Set its attributes before the permit is released.
+
+    Attributes:
+        outcome: The seconds that the request took, and whether the target was overloaded.
+        is_rate_limited: The response reported a rate limit. This closes the key for all tasks that share it.
+        retry_after: The seconds until that limit ends, or None if the response did not say.
+
+    """
+
+    outcome: tuple[float, bool] | None = None
+    is_rate_limited: bool = False
+    retry_after: float | None = None
+
+
+class Network(Protocol):
+    """The `[network]` rules of the node, for plugins that open their own connections."""
+
+    async def check_host(self, host: str, port: int) -> Sequence[str]:
+        """Resolve a host and check its addresses. Connect to one of those returned: another look-up may differ.
+
+        Raises Permanent (code "network") if the rules refuse an address, and Retryable (code "unreachable") if the host
+        has none.
+        """
+
+
+class Settings(Protocol):
+    """Values that admins set with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
+
+    async def get(self, name: str) -> Any:
+        """Return the JSON value of a setting, or None if it is not set."""
+
+    def watch(self, name: str) -> AsyncIterator[Any]:
+        """Yield the value now, and again after each change."""
+
+
+class Resources(Protocol):
+    """The limits that all tasks of a tenant share, on all nodes. Only a node has them."""
+
+    def allocate(self, key: str) -> AbstractAsyncContextManager[Permit]:
+        """Wait for a permit of `concurrency.KEY` and a token of `rates.KEY`. The end of the block frees the permit.
+
+        Raises Retryable (code "rate") if the key has neither setting, or if the mesh has no majority.
+        """
+
+    async def status(self) -> list[dict[str, Any]]:
+        """Return the limits of the tenant and their use, as `GET /v1/resources` gives them."""
+
+
+class HeldLock(Protocol):
+    """A lock that this plugin holds."""
+
+    @property
+    def number(self) -> int:
+        """The fencing token of the lock, which grows each time the lock is acquired."""
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lock could not be renewed in time. Another holder may have it now."""
+
+    def require_held(self) -> None:
+        """Raise Retryable (code "lock-lost") if the lock is lost. Call it before each step that the lock protects."""
+
+
+class Locks(Protocol):
+    """Named locks, shared by all tasks of a tenant on all nodes: `async with context.locks.hold("name") as lock`.
+
+    A lock needs a majority of the replicas of its slot. During a network partition the minority side can neither take
+    nor keep a lock. The lock is renewed while it is held.
+
+    A lock cannot stop a process that was frozen and wakes up after another holder took the lock. If a step must never
+    happen twice, send `lock.number` with it and let the resource refuse a smaller number than it has seen.
+    """
+
+    def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AbstractAsyncContextManager[HeldLock]:
+        """Take the lock, hold it during the block, then free it. Raises Retryable (code "lock-lost") if it was lost.
+
+        Args:
+            name: The name of the lock.
+            ttl: Seconds after which the lock expires if it is not renewed.
+            wait: Seconds to wait for it before Retryable (code "locked") is raised. None: no limit.
+
+        """
+
+
+class Cache(Protocol):
+    """Values that all tasks of a tenant share, on all nodes. An entry may be missing at any time.
+
+    `kind`: a fixed word for what the values are, such as "robots". The metrics show the hits of each kind. A key may
+    contain credentials, because only its hash is stored. After a `put` other nodes may see the old value for a minute.
+
+    `durable`: the entry is written to the disks of up to three nodes, and ordinary entries do not displace it. Never
+    store a different value under its key. Only durable calls can fail, with Retryable (code "cache").
+    """
+
+    async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
+        """Return the entries of those keys that are in the cache."""
+
+    async def put(self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False) -> None:
+        """Keep the entries for `ttl` seconds. A value above 3 MiB is not kept."""
+
+
+class _NoCache:
+    async def get(self, *_: Any, **__: Any) -> dict[str, bytes]:
+        return {}
+
+    async def put(self, *_: Any, **__: Any) -> None:
+        pass
+
+
+NO_CACHE: Cache = _NoCache()
+"""For a host without a cache: it keeps nothing."""
+
+
+class Program(msgspec.Struct, frozen=True):
+    """A program that `[exec]` allows. `folder`: where its command is looked up before PATH.
+
+    `allows_components`: an Airbyte manifest may bring Python code.
+    """
+
+    command: tuple[str, ...]
+    folder: str = ""
+    allows_components: bool = False
+
+
+class AwsKeys(msgspec.Struct, frozen=True):
+    """The keys that sign requests to AWS. If `access_key` is empty, requests are anonymous."""
+
+    access_key: str
+    secret_key: str
+    session_token: str = ""
+
+    def __repr__(self) -> str:
+        return "AwsKeys(...)"
+
+
+class RenewedSecret(Protocol[ValueT_co]):
+    """A credential that expires. Ask for it at each use: it is kept until it is due, and then fetched again."""
+
+    @property
+    def due_at(self) -> float:
+        """When the present value is due, in seconds since the epoch."""
+
+    def read(self) -> ValueT_co:
+        """Return the value. It may block, so call it in a thread. Raises CollectError."""
+
+    async def fetch(self) -> ValueT_co:
+        """Return the value, without blocking the event loop. Raises CollectError."""
+
+    def discard(self) -> None:
+        """Make the value due, because a server has refused it."""
+
+
+class Successor(msgspec.Struct, frozen=True):
+    """The `value` with which a server has replaced a credential. `attachment`: what came with it, up to 24 KiB."""
+
+    value: str
+    attachment: bytes = b""
+
+    def __repr__(self) -> str:
+        return "Successor(...)"
+
+
+class Rotation(Protocol):
+    """Keeps the successor of a single-use refresh token, encrypted, for all tasks and commands that state the token."""
+
+    async def read(self) -> Successor | None:
+        """Return the newest successor, or None if the stated token was never replaced. Raises Retryable."""
+
+    def hold(self) -> AbstractAsyncContextManager[Successor | None]:
+        """Keep all others from spending the token during the block, which gets the result of `read`."""
+
+    async def store(self, successor: Successor) -> None:
+        """Keep a new successor, or tell the user why that is impossible. Call it within `hold`."""
+
+
+async def _keep_secret(_path: Sequence[str | int], _value: str) -> bool:
+    return False
+
+
+class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a `PluginContext` that only built-in plugins use. It may change in any version.
+
+    **Credentials and permissions**
+
+    - `secrets`: The secrets in the options. A plugin whose server may repeat them must keep them out of its records.
+    - `password`: Set if the password of the connection comes from a command. The options have its value at the start
+      of the job. A plugin that connects again later should fetch it from here.
+    - `replace_secret`: `await replace_secret(path, value)` stores a new value for the secret that the option at `path`
+      names, such as `("config", "refresh_token")`. Returns False if the option is not a secret. Raises OSError.
+    - `open_rotation`: `(token, url)` returns the `Rotation` of a token in the options, whose issuer is at `url`.
+    - `aws_keys`: The AWS identity to use if the options have no keys. Never look for one in the environment.
+    - `aws_catalogs`: The URLs of the only catalogs that may get requests signed with any AWS keys. None: no limit.
+    - `connection_url`: The URL of the named connection that the plugin uses, or "". Paths must stay below it.
+    - `read_only`: For a source at a site: the options come from the main mesh, which must not change anything here.
+
+    **Programs and Python functions**
+
+    - `programs`: The programs that the plugin may start, by name.
+    - `functions`: The Python functions that the plugin may run, each with the folder in which its path begins.
+    - `sent_code`: The encoded `CodeBundle` that was sent with the task for the plugin's function, if any.
+    - `hides_values`: This step or a later one hides a field, so errors must show no value.
+
+    **Sources**
+
+    - `named_streams`: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
+    - `is_run_reading`: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
+      read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source that
+      holds a snapshot beyond its own job asks every second, which also keeps its process alive.
+
+    **HTTP sources**
+
+    - `expects_one_record`: The task declares that a single record is data, whatever it looks like.
+    - `job_name`: A name that all runs of this task share, or all tasks of its task batch. It is "" for a task that
+      runs once and alone.
+    - `has_siblings`: Other lines of a list, slices of a range or tasks of a task batch ask the same API.
+    - `discards_records`: Nothing uses the records, so only the requests matter.
+    - `max_download`: The most bytes that the plugin may copy from one response into a temporary file.
+
+    **Transforms**
+
+    - `task_key`: The key by which a sink upserts, if the task names it. HTTP sources get it too, under the names that
+      its fields have before the transforms.
+    - `needs_source_key`: A sink upserts by the primary key of the source, as `trace_key` has traced it.
+    - `known_fields`: Maps each stream to the fields that published runs have reported as `new_fields`.
+    - `run`: The id of the run. A retry has the id of the run that it continues.
+    - `load_time`: When that run began, in UTC. It rises from run to run, even if a clock is set back. HTTP sources get
+      it too.
+    - `time_zone`: The zone in which expressions are evaluated.
+
+    **Sinks**
+
+    - `task_batch`: The batch of tasks to which this one belongs, or "". It is "" during an upgrade too.
+    - `joins_targets`: The rows of many targets form one result. The first rows then say little about the fields and
+      types of the later ones.
+    - `has_sibling_streams`: The sink stores one of several tables, each of which the source reads on its own.
+    - `infers_times`: The source writes times as text, so `SchemaEvolution` gives their new columns a type.
+    - `time_zones`: The zones in which the job's table is written.
+    - `site`: The value of `PluginContext.scope`, if that is a site. For plugins that were written for version 3.0.0.
+
+    **Reports**
+
+    - `note`: Like `PluginContext.warn`, for what is no problem, such as a choice that the plugin has made.
+    - `report_schema_change`: Tells the user of a change to the destination, such as "column price was added as date".
+      Name its kind, table and column with `notices.Notice.attach`.
+    - `report_columns`: For a sink that makes a column only with its first value: `(missing, present)` names the fields
+      that still lack one, and those that have one. See `SchemaEvolution.report_columns`.
+    - `report_times`: Tells the user the names of the columns that `infers_times` has given a type.
+    - `report_writes`: Takes a `WriteReport` for `collect show`. It replaces the last one for its place.
+    """
+
+    secrets: SecretHosts = {}
+    password: RenewedSecret[str] | None = None
+    replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
+    open_rotation: Callable[[str, str], Rotation] | None = None
+    aws_keys: RenewedSecret[AwsKeys] | None = None
+    aws_catalogs: Sequence[str] | None = None
+    connection_url: str = ""
+    read_only: bool = False
+
+    programs: Mapping[str, Program] = {}
+    functions: Mapping[str, str] = {}
+    sent_code: bytes = b""
+    hides_values: bool = False
+
+    named_streams: Collection[str] = ()
+    is_run_reading: Callable[[], Awaitable[bool]] | None = None
+
+    expects_one_record: bool = False
+    job_name: str = ""
+    has_siblings: bool = False
+    discards_records: bool = False
+    max_download: int = MAX_DOWNLOAD
+
+    task_key: Sequence[str] = ()
+    needs_source_key: bool = False
+    known_fields: Mapping[str, Sequence[str]] = {}
+    run: str = ""
+    load_time: datetime | None = None
+    time_zone: str = "UTC"
+
+    task_batch: str = ""
+    joins_targets: bool = False
+    has_sibling_streams: bool = False
+    infers_times: bool = False
+    time_zones: TimeZones = TimeZones()
+    site: str = ""
+
+    note: Callable[[str], None] = _ignore_notice
+    report_schema_change: Callable[[str], None] = _ignore_notice
+    report_columns: Callable[[Sequence[str], Sequence[str]], None] = _ignore_notice
+    report_times: Callable[[Sequence[str]], None] = _ignore_notice
+    report_writes: Callable[[WriteReport], None] = _ignore_notice
+
+
+class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of a plugin and the services that the node offers to it. A plugin finds it in `self.context`.
+
+    Outside a node, as in `collect try` and in tests, the optional services may be None.
+
+    Attributes:
+        options: An instance of the plugin's `Options`, with the values of secrets filled in.
+        roots: Resolves the paths in the options to the folders that the node allows.
+        http: Returns the shared `aiohttp.ClientSession`, which enforces the `[network]` rules of the node.
+        network: Checks other connections against the `[network]` rules.
+        isolated: Whether the task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
+        scope: For a sink that shares its destination, the rows that are its own. It must leave all others alone.
+        clock: Returns the current time, in seconds since the epoch.
+        log: `log(event, **fields)` writes a structured line to the task's log, which `collect logs` shows. Add
+            `level="warning"` or `level="error"` for a problem.
+        warn: `warn(text)` adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are
+            shown once.
+        alert: Alerts the operators while the run continues.
+        count_changed_values: `count_changed_values(field, reason, count)` tells the user that values were not stored
+            exactly, for example `("born", "a zero date was stored as null", 3)`.
+        refresh: The remedy of replacing the copy with a full refresh, for the text of an error or a warning.
+        metrics: The counters of the plugin, which the node publishes for Prometheus.
+        budget: The rate limit of this shard.
+        permit: Set for the source of a task with a `rate_key`. Send each request inside `async with context.permit()`
+            to respect the server's concurrency limit. The permit also takes from `budget`.
+        concurrency: For the source of a task with `limits.concurrency`, this shard's share of that limit. A source that
+            sends several requests at once should send at most this many.
+        resources: The limits that all tasks of the tenant share, on all nodes.
+        locks: The named locks that all tasks of the tenant share, on all nodes.
+        cache: The cache that all tasks of the tenant share, on all nodes.
+        settings: The values that admins have set for this plugin with `collect config set`.
+        shared: Objects that outlive the job, such as connection pools. All jobs of one tenant in one worker process
+            share this dict. Make a key of your own class and of all options that the object depends on, including
+            secrets. The process may end without notice.
+
+    """
+
+    options: Any
+    roots: Roots
+    http: Callable[[], Any] | None = None
+    network: Network | None = None
+    isolated: bool = False
+    scope: Scope = NO_SCOPE
+    clock: Callable[[], float]
+
+    log: Callable[..., None]
+    warn: Callable[[str], None] = _ignore_notice
+    alert: RaiseAlert = _ignore_alert
+    count_changed_values: Callable[[str, str, int], None] = _ignore_notice
+    refresh: Rerun = Rerun()
+    metrics: Metrics
+
+    budget: Budget
+    permit: Callable[[], AbstractAsyncContextManager[Permit]] | None = None
+    concurrency: int | None = None
+    resources: Resources | None = None
+
+    locks: Locks | None = None
+    cache: Cache = NO_CACHE
+    settings: Settings | None = None
+    shared: dict[Hashable, Any] | None = None
+
+    internal: InternalContext = InternalContext()  # not part of the public API
+
+    if not TYPE_CHECKING:  # type checkers must not accept these names
+
+        def __getattr__(self, name: str) -> Any:
+            """Find the attributes that were part of this class until version 3.4.0, for the plugins of that time."""
+            if name == "refresh_command":
+                return self.refresh.command
+            if name in InternalContext.__struct_fields__:
+                return getattr(self.internal, name)
+            raise AttributeError(f"PluginContext has no attribute {name!r}", name=name, obj=self)
+
+
+def replace_internal(context: PluginContext, **changes: Any) -> PluginContext:
+    """Return a copy of a context in which some fields of `internal` have other values."""
+    return msgspec.structs.replace(context, internal=msgspec.structs.replace(context.internal, **changes))
