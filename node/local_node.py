@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from collect_node.plugin import Source
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import Boot, NodeId
 from node.config.config import Config
 from node.core.machine import Core, CoreConfig
@@ -48,9 +49,10 @@ from node.security.roster import ROSTER_FILE, Roster
 from node.security.setting_history import Revisions
 from node.service import C, Service, ServiceHost
 from node.services.tasks.hosts.roots import inspect_plugin
+from node.spec.streams import would_upsert_by_batch_key
 from plugins.capabilities import ReadsOffsets
 from plugins.entry_points import read_own_version
-from plugins.registry import Registry
+from plugins.registry import Registry, UnknownPlugin
 from plugins.shared.network.net import NetworkRules
 from sharding.ownership import OwnershipConfig
 from state.replication.antientropy import FAR_INTERVAL
@@ -280,6 +282,12 @@ def _build_core(
         """Return the class of a source. One that no node has announced has the defaults of the base class."""
         return mesh_registry.find_source(name) or Source
 
+    def needs_batch_key(spec: TaskSpec) -> bool:
+        try:
+            return would_upsert_by_batch_key(spec, "", mesh_registry)
+        except UnknownPlugin:  # the run waits for a node that has the plugin, and a plan does no harm
+            return spec.incremental is not None
+
     mesh_registry = MeshRegistry(registry, lambda: core.scheduler.node_info)
     core: Core = Core(
         me,
@@ -292,6 +300,7 @@ def _build_core(
         captures_changes=lambda name: find_source(name).captures_changes,
         reads_offsets=lambda name: issubclass(find_source(name), ReadsOffsets),
         writes_log=lambda tables: any(sink and sink.is_log for sink in map(mesh_registry.find_sink_traits, tables)),
+        needs_batch_key=needs_batch_key,
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.submissions.take_intact_facts,
         founded=founded,

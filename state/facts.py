@@ -653,6 +653,9 @@ class StreamPlan(Fact, frozen=True, array_like=True):
             keys, or because its triggers write their tables.
         has_triggers: Whether the stream's table in a sink has triggers.
         missing_field: The cursor field that the stream lacks, if it is copied in full for that reason.
+        batch_key: The primary key that an outside source has declared in the schema of its batches. It is empty if they
+            declare none, and None if no batch was read for that purpose.
+        ignores_batch_key: Whether the sinks do not use that key, because they had rows before it was known.
 
     """
 
@@ -682,6 +685,8 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     has_triggers: bool = False
     fault: Fault | None = None
     missing_field: str = ""
+    batch_key: list[str] | None = None
+    ignores_batch_key: bool = False
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:

@@ -74,6 +74,7 @@ from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.options import PluginOptions
 from collect_node._plugin.types import Field, Schema, Type
 from collect_node._plugin.values import count_special_numbers, to_json_value
+from collect_node.launcher import INTERNAL_PACKAGES
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -217,6 +218,8 @@ class Source(Plugin[OptionsT]):
     discovers: ClassVar[bool] = False
     offers_streams: ClassVar[bool] = False
     describes_streams: ClassVar[bool] = False
+    may_have_batch_keys: ClassVar[bool] = False
+    """Whether the node must read a batch to learn the primary key. The built-in sources that have one describe it."""
     reads_tables: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
     repeats_keys: ClassVar[bool] = False
@@ -255,6 +258,12 @@ class Source(Plugin[OptionsT]):
             cls.captures_changes = True
         if not cls.replayable:
             cls.effect = Effect.AT_LEAST_ONCE
+
+        if _defines_method(cls, "collect"):
+            cls.may_have_batch_keys = cls.__module__.partition(".")[0] not in ("collect_node", *INTERNAL_PACKAGES)
+        # A queue cannot be read ahead, because it would not give these records again.
+        if cls.describes_streams or cls.captures_changes or not cls.replayable:
+            cls.may_have_batch_keys = False
         wrap_plain_methods(cls)
 
     @abstractmethod

@@ -29,7 +29,7 @@ from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.job_calls import JobCall
 from node.execution.host.job_info import decode_job_spec
-from node.execution.host.notices import WAIT_EVENT
+from node.execution.host.notices import LOGGED_EVENT, WAIT_EVENT
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.host.rotation import ROTATION_EVENT
@@ -114,6 +114,8 @@ class GroupCounts(TaskLogs):
             self.rows = int(fields["rows"])
         elif event == ROTATION_EVENT:
             print(fields["text"], file=sys.stderr, flush=True)
+        elif event == LOGGED_EVENT:
+            print(f"{fields['level']}: {fields['program']}: {fields['line']}", file=sys.stderr, flush=True)
         elif event == WAIT_EVENT and not self._has_reported_wait:  # each shard reports it
             self._has_reported_wait = True
             print(fields["text"], file=sys.stderr, flush=True)

@@ -12,7 +12,7 @@ import msgspec
 
 from collect_node._plugin.changes import SlotSize
 from collect_node.grouping import group_pairs
-from collect_node.schema.spec import PluginTable
+from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, negotiate_protocol
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
@@ -101,6 +101,7 @@ class Core:
         captures_changes: Callable[[str], bool] = lambda _: False,
         reads_offsets: Callable[[str], bool] = lambda _: False,
         writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False,
+        needs_batch_key: Callable[[TaskSpec], bool] = lambda _: False,
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _submission: (),
         founded: bool = False,
@@ -157,6 +158,7 @@ class Core:
             sharded=sharded,
             resumes=resumes,
             captures_changes=captures_changes,
+            needs_batch_key=needs_batch_key,
             executor=self.executor,
             slot_leases=self.leases.slot_leases,
         )
@@ -353,6 +355,7 @@ class Core:
             # They may run the oldest version that the known members still admit.
             oldest_admitted = max([OLDEST_PROTOCOL, *(meta.oldest for meta in metas)])
             self.protocol = min(self.protocol, oldest_admitted)
+        self.scheduler.mesh_protocol = self.protocol
 
     def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
         """Return when the next dead member stops counting as a replica; infinity if none counts."""

@@ -7,6 +7,7 @@ may have different versions of it. Each node therefore announces the names of it
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from node.spec import diff_tasks
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.stream_sources import list_stream_options
@@ -95,7 +96,9 @@ def list_unknown_options(reference: PluginReference, known: Collection[str]) -> 
         The names of the options. A nested option has a dotted path, such as "tls.verify".
 
     """
-    options = {key: value for key, value in reference.table.items() if key not in RESERVED_KEYS[reference.kind]}
+    # The node adds an option to the source of a diff task, and removes it again before the plugin sees it.
+    own_keys = RESERVED_KEYS[reference.kind] | {diff_tasks.OPTION}
+    options = {key: value for key, value in reference.table.items() if key not in own_keys}
     return sorted(set(_iter_unknown_options(options, "", known)))
 
 

@@ -118,7 +118,8 @@ def _drop_default_mode(spec: TaskSpec, table: PluginTable, registry: PluginRegis
     if spec.mode == "incremental" and table.get("mode") == "append":
         with contextlib.suppress(CollectError):  # only other nodes have the plugin
             can_upsert = "upsert" in registry.get_sink_traits(table).modes
-            if not (can_upsert and has_stream_keys(spec, registry.get_source(spec.source["plugin"]))):
+            source = registry.get_source(spec.source["plugin"])
+            if not (can_upsert and (has_stream_keys(spec, source) or source.may_have_batch_keys)):
                 return {name: value for name, value in table.items() if name != "mode"}
     return table
 
@@ -175,6 +176,25 @@ def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
     keyless = (table for table in spec.sink if not table.get("key"))
     return any(
         _choose_sink_mode(registry.get_sink_traits(table), table, rule, incremental=incremental) == "upsert"
+        for table in keyless
+    )
+
+
+def would_upsert_by_batch_key(spec: TaskSpec, name: str, registry: PluginRegistry) -> bool:
+    """Check whether a sink without a key would upsert a stream, if the batches of the source declared a primary key.
+
+    `name` is the name of the stream, or "" if the task has only one. Raises UnknownPlugin.
+    """
+    if spec.mode != "incremental" or not registry.get_source(spec.source["plugin"]).may_have_batch_keys:
+        return False
+
+    rule = merge_stream_rules(spec, name) if name else StreamSpec()
+    has_cursor = bool(choose_cursor_field(spec, rule)) or (bool(name) and uses_position(spec, rule, registry))
+    if rule.key or not has_cursor:
+        return False
+    keyless = (table for table in spec.sink if not table.get("key"))
+    return any(
+        _choose_sink_mode(registry.get_sink_traits(table), table, rule, incremental=True) == "upsert"
         for table in keyless
     )
 

@@ -221,7 +221,13 @@ class TablePlanner(planning.RunPlanner):
         if not stream.name:
             plugins = await planning.narrow_to_only_stream(plugins, source)
             if keyed := plugins.info.job.stream:
-                stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
+                stream = replace(
+                    stream,
+                    sinks=keyed.sinks,
+                    warnings=keyed.warnings,
+                    batch_key=keyed.batch_key,
+                    ignores_batch_key=keyed.ignores_batch_key,
+                )
 
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None

@@ -95,6 +95,11 @@ _foreground = ContextVar[object]("foreground", default=None)
 """The thread or asyncio task that is known to work for the current capture."""
 
 
+def is_capturing() -> bool:
+    """Check whether the calling code runs on behalf of a user's function, whose output is being captured."""
+    return _current.get() is not None
+
+
 def _get_task_or_thread() -> object:
     with contextlib.suppress(RuntimeError):  # this thread has no event loop
         if task := asyncio.current_task():

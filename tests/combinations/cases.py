@@ -7,7 +7,7 @@ from tests.combinations.transforms import TRANSFORMS
 from tests.plugins.shared.tables.stores import STORES
 
 PARTS = {
-    "source": tuple(name for name in SOURCES if name not in ("csv-report", "python", "http", "http-post")),
+    "source": tuple(name for name in SOURCES if name not in ("csv-report", "python", "http", "http-post", "outside")),
     "mode": ("full", "incremental", "continuous"),
     "scope": ("one-table", "all-tables", "many-tables"),
     "route": ("direct", "site"),
@@ -86,6 +86,11 @@ class Case(NamedTuple):
     @property
     def has_key(self) -> bool:
         return self.key != "no-key"
+
+    @property
+    def states_key(self) -> bool:
+        """Whether the task asks for an upsert. That of the outside source must follow from the key in its batches."""
+        return self.has_key and self.source != "outside"
 
     @property
     def deleted_rows(self) -> str:

@@ -26,13 +26,8 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         spec["incremental"] = {"field": "version"}
     if case.follows_log:
         source["idle_timeout"] = "never" if case.mode == "continuous" else 0.1
-    elif case.has_key:
-        sink["mode"] = "upsert"
-    elif case.has_cursor:
-        sink["mode"] = "append"
-    if key and (case.key != "primary-key" or case.kind in ("file", "api")):
-        sink["key"] = ["_target", key] if case.route == "one-result" else [key]
-    elif case.scope == "many-tables" and sink.get("mode") == "upsert":
+    sink.update(_choose_write_options(case, key))
+    if case.scope == "many-tables" and sink.get("mode") == "upsert" and "key" not in sink:
         spec["streams"] = {"other*": {"mode": "replace"}}  # they have no primary key
     if case.has_endpoints:
         spec["streams"] = {TABLE: {"source": {"url": f"/{TABLE}"}}}
@@ -43,6 +38,21 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
     if case.scope == "all-tables" and case.copies_in_groups:
         spec["limits"] = {"timeout": "1h"}  # that takes shards; the scope "many-tables" tests the group
     return spec
+
+
+def _choose_write_options(case: Case, key: str) -> dict[str, Any]:
+    """Return the `mode` and the `key` that the task states for its sink."""
+    options: dict[str, Any] = {}
+    if case.has_key and not case.states_key:
+        return options
+
+    if case.has_key and not case.follows_log:
+        options["mode"] = "upsert"
+    elif case.has_cursor:
+        options["mode"] = "append"
+    if key and (case.key != "primary-key" or case.kind in ("file", "api")):
+        options["key"] = ["_target", key] if case.route == "one-result" else [key]
+    return options
 
 
 def build_target_sections(source: dict[str, Any], twin: dict[str, Any]) -> dict[str, Any]:

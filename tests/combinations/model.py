@@ -150,7 +150,7 @@ class Model:
     def edit_transforms(self) -> None:
         """A stated upsert keeps its rows, unless it hides columns or must equal its source."""
         case = self._case
-        keeps_rows = case.has_key and (case.has_cursor or case.on_delete != "delete")
+        keeps_rows = case.states_key and (case.has_cursor or case.on_delete != "delete")
         if not keeps_rows or case.follows_log or case.route == "site" or self._transform.hides:
             self.start_over()
         self.cursor = 0

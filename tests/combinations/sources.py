@@ -185,6 +185,13 @@ class SearchEndpoint(Endpoint):
         return super().locate_table() | {"method": "POST", "body": {"filter": "all"}}
 
 
+class OutsideFile(Endpoint):
+    """The same list, which the plugin of `outside_source` reads from its file."""
+
+    def locate_table(self) -> dict[str, Any]:
+        return {"plugin": self._plugin, "file": str(self._locate_file(TABLE))}
+
+
 def to_document(row: Record) -> Record:
     """Return a row of the model as JSON or BSON has it: with true and false, and without an empty cursor field."""
     document = dict(row)
@@ -346,6 +353,7 @@ SOURCES = {
     "python": Source("file", "python", FunctionFiles),
     "http": Source("api", "http", Endpoint, "rest_api"),
     "http-post": Source("api", "http", SearchEndpoint, "rest_api"),
+    "outside": Source("api", "outside", OutsideFile),
     "postgresql": Source("table", "sql", ServerTable, "postgresql"),
     "sqlite": Source("table", "sql", SqliteTable),
     "mongodb": Source("collection", "mongodb", Collection, "mongodb", "_id"),

@@ -8,10 +8,12 @@ from collections.abc import Iterable, Mapping
 
 import pytest
 
+from tests.combinations import outside_source
 from tests.combinations.cases import EVENTS, PARTS, RARE_EVENTS, Case
 from tests.combinations.outcomes import ends_early
 from tests.combinations.plan import MAX_EVENTS, SEED, cover_value, draw_cases
 from tests.combinations.rounds import play_cases
+from tests.node.running import install_plugins
 
 pytestmark = [
     pytest.mark.slow,
@@ -40,6 +42,18 @@ def draw_running_cases(chance: random.Random, choices: Iterable[Mapping[str, str
 @pytest.mark.parametrize("source", ["csv-report", "http-post"])
 def test_the_copy_of_a_source_equals_the_model(source: str, request: pytest.FixtureRequest) -> None:
     play_cases(cover_value("source", source), request)
+
+
+def test_the_key_in_the_batches_of_an_outside_source_is_used(request: pytest.FixtureRequest) -> None:
+    chance = random.Random(SEED)
+    fixed = {"source": "outside", "mode": "incremental", "scope": "one-table", "key": "primary-key"}
+    drawn = draw_running_cases(chance, [fixed | {"on_delete": "default"}] * 3)
+    candidates = [
+        case._replace(events=tuple(chance.sample(list(filter(case.allows_event, EVENTS)), MAX_EVENTS)))
+        for case in drawn
+    ]
+    with install_plugins(outside_source.build_registry):
+        play_cases(cover_parts(candidates), request)
 
 
 @pytest.mark.parametrize("event", RARE_EVENTS)

@@ -12,7 +12,8 @@ def install_plugin(folder: Path, code: str, *, name: str = "acme", version: str 
 
     Args:
         folder: The folder for PYTHONPATH. It is created if it is missing.
-        code: The text of the module. Its classes `AcmeSource`, `AcmeSink` and `AcmeTransform` become plugins.
+        code: The text of the module. Its classes `AcmeSource`, `AcmeSink` and `AcmeTransform` become plugins, and
+            its `SYSTEM` a system.
         name: The name of the module, the package and its plugins.
         version: The version of the package.
 
@@ -27,6 +28,8 @@ def install_plugin(folder: Path, code: str, *, name: str = "acme", version: str 
         for kind, group in _GROUPS.items()
         if f"class Acme{kind}(" in code
     ]
+    if "SYSTEM = System(" in code:
+        points.append(f"[collect_node.systems]\n{name} = {name}:SYSTEM\n")
     (metadata / "entry_points.txt").write_text("".join(points))
     (folder / f"{name}.py").write_text(dedent(code))
     return folder

@@ -35,6 +35,9 @@ from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
 from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, PROXY
 from tests.scenarios.versions import build_later_version
+from tests.support.keyed_source import CODE as KEYED_SOURCE
+from tests.support.keyed_source import KeyedDatabase, read_rows
+from tests.support.outside_plugins import install_plugin
 from tests.tools.wheel import SOURCE, run_command
 
 VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
@@ -376,6 +379,47 @@ async def test_upgrade_of_a_half_finished_batch(
     else:
         stored = [row["n"] for row in database.fetch_rows("SELECT n FROM items")]
     assert sorted(stored) == list(range(tasks))
+
+
+async def test_upgrade_keeps_the_mode_of_a_plugins_copy(tmp_path: Path, programs: tuple[Path, Path]) -> None:
+    """Version 3.4.0 ignores a key in the batches of a source. Such a key counts only once all nodes are upgraded."""
+    database = KeyedDatabase(tmp_path / "source.db")
+    mesh = Mesh(tmp_path, "ab")
+    for node in mesh.nodes:
+        node.program = programs[0]
+        node.tree = install_plugin(tmp_path / "site", KEYED_SOURCE.replace("    def collect", "    async def collect"))
+    a, b = mesh.nodes
+
+    async def run_task(name: str, *, full_refresh: bool = False) -> str:
+        database.change_rows()
+        task = {
+            "name": name,
+            "mode": "incremental",
+            "incremental": {"field": "version"},
+            "source": {"plugin": "acme", "url": database.url, "table": "items"},
+            "sink": {"plugin": "sqlite", "path": f"{name}.db", "table": "items"},
+        }
+        async with a.open_client() as client:
+            await client.run(task, full_refresh=full_refresh, yes=True)
+            return " ".join((await client.get_task(name)).warnings)
+
+    async with mesh:
+        if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
+            pytest.skip(f"only version {PREVIOUS_VERSION} ignores the key")
+        await run_task("old")
+        await replace_program(mesh, a, programs[1])
+        for name in ("old", "mixed", "mixed", "old"):
+            assert "the copy has no key" in await run_task(name)
+
+        await finish_upgrade(mesh, b, programs[1])
+        for name in ("old", "mixed"):
+            assert "was begun without it" in await run_task(name)
+            assert not await run_task(name)
+            assert len(read_rows(mesh.root / f"{name}.db")) > len(read_rows(database.path))
+
+            assert not await run_task(name, full_refresh=True)
+            assert not await run_task(name)
+            assert read_rows(mesh.root / f"{name}.db") == read_rows(database.path)
 
 
 async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:

@@ -145,6 +145,9 @@ UNLEASED_KINDS = frozenset(JobKind) - {
 }  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 
+BATCH_KEY_PROTOCOL = 9
+"""The protocol from which on sinks upsert by a key that a source declares only in its batches."""
+
 
 class JobStep(msgspec.Struct, frozen=True, gc=False):
     """What a job is doing, so that an error or a dead letter can say where it arose. Its text is like "source http".
@@ -385,6 +388,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         bookmarks: The bookmark to leave for each stream. Only `collect copy` sets it, if its sink keeps bookmarks.
         is_mesh_upgraded: Whether the job may write the stored forms of protocol 8. It is true for every lease of a
             mesh, unless a steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
+        mesh_protocol: The newest protocol that all nodes spoke when the job was leased. Version 3.4.0 does not send it.
 
     Where and how fast to run:
         host: The name of the node that runs the job, for errors that the job stores itself. Empty for a task in a
@@ -484,6 +488,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_mesh_upgraded: bool = False
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
+    mesh_protocol: int = 8
 
     @property
     def run_policy(self) -> RunPolicy:

@@ -113,6 +113,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     selectors: Fields = {}
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
+    mesh_protocol: int = 8
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):

@@ -2,10 +2,11 @@
 
 from collections.abc import Callable, Iterable, Mapping
 
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import FailedReport, JobReport
+from node.core.protocol.jobs import BATCH_KEY_PROTOCOL, FailedReport, JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.bulk_commands import (
@@ -94,6 +95,7 @@ class Steward:
         sharded: Tells whether the source plugin with a given name splits its runs into shards.
         resumes: Tells whether that plugin continues where its last run ended (`Source.resumes_last_run`).
         captures_changes: Tells whether that plugin follows a change log (`Source.captures_changes`).
+        needs_batch_key: Tells whether the sinks of a task would upsert by a key in the batches of its source.
 
     """
 
@@ -104,6 +106,7 @@ class Steward:
         sharded: Callable[[str], bool],
         resumes: Callable[[str], bool],
         captures_changes: Callable[[str], bool],
+        needs_batch_key: Callable[[TaskSpec], bool],
         executor: Executor,
         slot_leases: SlotLeases,
     ) -> None:
@@ -134,6 +137,7 @@ class Steward:
         self._resumes = resumes
         self._slot_leases = slot_leases
         self._captures_changes = captures_changes
+        self._needs_batch_key = needs_batch_key
 
         self._adopted_ms: dict[int, int] = {}
         """Slot -> when this node last became its steward."""
@@ -816,6 +820,9 @@ class Steward:
         # A diff task is always planned.
         sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
         sharded = sharded or has_endpoints(spec)
+        # Only a plan can record the key that a source declares in its batches.
+        if self._needs_batch_key(spec) and self.scheduler.mesh_protocol >= BATCH_KEY_PROTOCOL:
+            sharded = True
         run = create_run(
             task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_diff_task(spec)
         )

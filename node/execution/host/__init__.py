@@ -14,6 +14,7 @@
     notices            the warnings, alerts and log lines of a job
     fallbacks          reports a bug that only makes a job take a slower path
     plugins            creates and initializes the plugins that a task names
+    outside_errors     attributes an exception or a hang to the outside plugin that has caused it
     endpoint_source    presents the endpoints of an API as one source with several streams
     buffer_sink        the sink of a task at a site, which commits into the buffer of its node
     buffer_calls       the calls of that sink to its node

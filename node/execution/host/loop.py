@@ -14,10 +14,7 @@ import enum
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
 from typing import Generic, TypeVar
-
-from node.core.protocol.jobs import JobKey
 
 T = TypeVar("T")
 
@@ -25,9 +22,6 @@ TURN_SECONDS = 0.004
 """Seconds that jobs may run before the event loop handles other callbacks; several jobs in a row stay under 10 ms."""
 MIN_CROWD = 10
 """The number of pipelines in one event loop from which `TimeSlice.keep_in_step` makes them alternate."""
-
-current_job = ContextVar[JobKey]("current_job")
-"""The job on whose behalf the current asyncio task or thread of a worker runs."""
 
 
 class StopReason(enum.Enum):

@@ -1,8 +1,10 @@
 """What a job tells its user: warnings, changed values, alerts and log lines, without secrets or hidden values."""
 
 import functools
+import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 from collect_node._plugin.context import WriteReport
@@ -17,8 +19,9 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
+from plugins.registry import format_plugin_error
 from plugins.shared.options.masking import mask_requests
-from plugins.shared.output_lines import FUNCTION_OUTPUT
+from plugins.shared.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH
 from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300
@@ -26,6 +29,13 @@ MAX_NOTICE_LENGTH = 300
 WAIT_EVENT = "a list waits for its server"
 """Logged when a list of targets waits for its server. A command prints the first `text`, to explain the pause."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
+LOGGED_EVENT = "a plugin logs"
+"""Logged for a warning or an error that an outside plugin has given to `logging`. A command prints the `line`."""
+MAX_LOGGED_RECORDS = 100
+"""How many such records of one job are kept in `LOGGED_RECORDS_SECONDS`. A change stream is one endless job."""
+LOGGED_RECORDS_SECONDS = 3600.0
+current_notices = ContextVar["JobNotices"]("current_notices")
+"""The notices of the job on whose behalf the current asyncio task or thread of a worker runs."""
 _pending_lock = threading.RLock()
 """Guards `JobNotices.pending`, to which the plain methods of a plugin add from their thread."""
 
@@ -51,6 +61,8 @@ class JobNotices:
         """Whether a plugin has met a JSON object that repeats a key, and has kept only the last value."""
         self._writes: dict[object, SinkWrites] = {}
         self._has_withheld_output = False
+        self._record_count = 0
+        self._records_reset_at = 0.0
         self._empty_fields: set[str] = set()
         self.hidden_cursors: set[str] = set()
         if job.since and job.since.field and hides_cursor(info.task_spec, info.stream_name):
@@ -204,6 +216,39 @@ class JobNotices:
             fields["line"] = mask_requests(fields["line"])
         fields = {name: self.hide_values(value) if isinstance(value, str) else value for name, value in fields.items()}
         self.log_event(self.hide_values(event), plugin=plugin, **fields)
+
+    def log_record(self, record: logging.LogRecord, *, possible_origins: Collection["JobNotices"] = ()) -> None:
+        """Write a warning or an error of `logging` to the log of the job's run, unless there were too many.
+
+        Args:
+            record: What the plugin or one of its libraries has logged.
+            possible_origins: Other jobs that may have caused it. Their secrets and hidden values are removed too.
+
+        """
+        now = self._host.monotonic()
+        if now >= self._records_reset_at:
+            self._records_reset_at = now + LOGGED_RECORDS_SECONDS
+            self._record_count = 0
+        if self._record_count > MAX_LOGGED_RECORDS:
+            return
+
+        origins = (self, *possible_origins)
+        if self._record_count == MAX_LOGGED_RECORDS:
+            line = f"(more than {MAX_LOGGED_RECORDS} warnings and errors; the others of this hour are left out)"
+        elif any(hides_values(notices._info.task_spec) for notices in origins):  # noqa: SLF001 -- its own class
+            place = f"{record.pathname}:{record.lineno}"  # the text may quote a value before it was masked
+            line = f"(the message at {place} is not kept, because a task masks or drops a field)"
+        else:
+            line = record.getMessage()
+            if record.exc_info and record.exc_info[1] is not None:
+                line += f" ({format_plugin_error(record.exc_info[1])})"
+
+        self._record_count += 1
+        for notices in origins:
+            line = notices.mask_text(line)
+        level = "error" if record.levelno >= logging.ERROR else "warning"
+        line = mask_requests(line)[:MAX_LINE_LENGTH]
+        self.log_event(LOGGED_EVENT, program=self.mask_text(record.name), line=line, level=level)
 
     def describe_holder(self) -> str:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from node.spec.outside_plugins import RESERVED_KEYS
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
@@ -33,7 +34,7 @@ from collect_node.plugin import (
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey, JobKind
+from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey, JobKind, JobStep
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
@@ -42,6 +43,7 @@ from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
 from node.execution.host.job_info import BufferStatus, JobInfo, read_job_info
 from node.execution.host.notices import JobNotices
+from node.execution.host.outside_errors import shut_down_outside_plugin
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
 from node.execution.host.plugin_host import PluginHost
@@ -68,6 +70,7 @@ from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_ru
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
+from plugins.registry import is_built_in
 from plugins.shared.options.decoding import decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS, get_proxy_name, get_traits, is_download
@@ -80,23 +83,14 @@ _UNLIMITED = Unlimited()
 _PLANNED = (JobKind.PLAN, JobKind.SHARD)
 _NO_CHANGES = ChangeContext()
 _SINGLE_SHARD = ShardPlan(key="0")
-_RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin", "placement"}
-_RESERVED_SINK_KEYS = _RESERVED_KEYS | {"key", "mode"}
+_RESERVED_KEYS = RESERVED_KEYS["source"]
+_RESERVED_SINK_KEYS = RESERVED_KEYS["sink"]
 _MAX_BATCH_SECONDS = 0.5
 """Seconds of the rate limit that one row batch may use. Small row batches keep progress and pauses smooth."""
 MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
 COLUMNAR_BATCH = (32_768, 4 << 20)
 """The default records and bytes of a columnar row batch. Smaller ones cost more per row, larger ones only memory."""
-
-
-@asynccontextmanager
-async def _open_plugin(creation: Awaitable[_EndT]) -> AsyncIterator[_EndT]:
-    plugin = await creation
-    try:
-        yield plugin
-    finally:
-        await plugin.shutdown()
 
 
 async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
@@ -273,15 +267,31 @@ class JobPlugins:
 
     def open_source(self) -> AbstractAsyncContextManager[Source]:
         """Create the source for a block, and shut it down afterwards."""
-        return _open_plugin(self.create_source())
+        return self._open_plugin(self.create_source(), self.info.source_step)
 
     def open_sink(self, index: int) -> AbstractAsyncContextManager[Sink]:
         """Create a sink for a block, and shut it down afterwards."""
-        return _open_plugin(self.create_sink(index))
+        return self._open_plugin(self.create_sink(index), self.info.name_sink_step(index))
 
     def open_sink_table(self, table: Mapping[str, Any]) -> AbstractAsyncContextManager[Sink]:
         """Create a local sink from its options for a block, and shut it down afterwards. The task need not name it."""
-        return _open_plugin(self.initialize_sink(table))
+        return self._open_plugin(self.initialize_sink(table), JobStep("sink", table["plugin"]))
+
+    @asynccontextmanager
+    async def _open_plugin(self, creation: Awaitable[_EndT], step: JobStep) -> AsyncIterator[_EndT]:
+        plugin = await creation
+        try:
+            yield plugin
+        finally:
+            await self.shut_down(plugin, step)
+
+    async def shut_down(self, plugin: Source | Sink, step: JobStep) -> None:
+        """Call `shutdown` of the source or the sink that `step` names. Raises only the errors of built-in plugins."""
+        plugin_class = self.info.registry.find_plugin(step.role, step.name)
+        if plugin_class is None or is_built_in(plugin_class):
+            await plugin.shutdown()
+        else:
+            await shut_down_outside_plugin(plugin, step, plugin_class, self.notices)
 
     async def create_source(self) -> Source:
         if self.info.spec.has_one_result:

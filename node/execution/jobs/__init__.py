@@ -28,6 +28,7 @@
     planning           plans a run: its streams and their shards
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins
+    batch_keys         learns a stream's key from an outside source that declares it only in its batches
     shard_size         how much data makes another shard worth its cost
     small_tasks        lets the small tasks of a task batch read alone, and write together
     commit_queue       gathers the commits of small runs with equal sinks

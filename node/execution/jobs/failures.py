@@ -11,13 +11,15 @@ from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, RecordError, Retryable
 from node.core.protocol.jobs import NO_STEP, FailedReport, Job, JobStep, StoppedReport
 from node.execution.host.fallbacks import locate_error
+from node.execution.host.outside_errors import describe_error_line
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs.planning import StreamFailure
 from node.execution.pipeline.sink_check import ShardsLost
 from node.execution.pipeline.sink_conflicts import SinkConflict
+from node.spec.outside_plugins import list_plugin_references
 from plugins.capabilities import BUFFER_SINK
-from plugins.registry import format_plugin_error
+from plugins.registry import format_plugin_error, is_built_in
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
 
 MAX_MESSAGE_LENGTH = 1000
@@ -40,6 +42,9 @@ def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugin
     if not failure.expected:
         where = locate_error(error)
         plugins.notices.log_event("a job failed unexpectedly", shard=key.shard, error=message, where=where)
+        references = list_plugin_references(plugins.info.task_spec)
+        used = (plugins.info.registry.find_plugin(reference.kind, reference.name) for reference in references)
+        message += describe_error_line(error, [plugin for plugin in used if plugin and not is_built_in(plugin)])
 
     # A password that a command has printed may have expired. The next attempt runs the command again.
     is_renewed = failure.code in _LOGIN_CODES and plugins.credentials.discard_command_passwords()

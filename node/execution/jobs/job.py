@@ -12,7 +12,8 @@ import msgspec
 from collect_node._plugin.faults import Fault
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import NO_STEP, DoneReport, FailedReport, Job, JobKind, JobReport, JobStep, StoppedReport
-from node.execution.host.loop import JobControl, StopReason, current_job
+from node.execution.host.loop import JobControl, StopReason
+from node.execution.host.notices import current_notices
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.jobs.failures import build_failure_report, build_refusal_report, find_blamed_plugin
@@ -92,7 +93,7 @@ class JobRun:
     async def run(self, handler: JobHandler) -> None:
         """Run the job to its last report. It raises only if something other than `control` cancels its asyncio task."""
         self.control.attach_task()
-        current_job.set(self.job.key)
+        current_notices.set(self.plugins.notices)
 
         try:
             try:

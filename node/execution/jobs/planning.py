@@ -5,6 +5,7 @@ planning fails is marked as failed in the plan, and the others run.
 """
 
 import contextlib
+import functools
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
@@ -25,6 +26,7 @@ from collect_node.plugin import (
     Since,
     Sink,
     Source,
+    Stream,
     Verifiable,
 )
 from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan, JobStep
@@ -40,6 +42,7 @@ from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.batch_keys import needs_batch_key, plan_with_batch_key
 from node.execution.jobs.full_sweeps import compare_with_twin_cursor
 from node.execution.jobs.merged_tables import check_merged_tables
 from node.execution.jobs.omissions import report_omitted_tables
@@ -253,7 +256,7 @@ class RunPlanner:
                 is_skipped = streams.merge_stream_rules(self._info.spec, name).skip
                 if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
                     stream = await choose_stream(
-                        self._info,
+                        self._plugins,
                         source,
                         name,
                         labels[name],
@@ -454,7 +457,7 @@ class RunPlanner:
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
-                await sink.shutdown()
+                await self._plugins.shut_down(sink, plugins.info.name_sink_step(index))
 
 
 async def agree_on_plan(info: JobInfo, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
@@ -516,14 +519,20 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
     spec = info.spec
     # At a site, `_site` in a key may mean a column of the source. Only the description of the stream can tell.
     may_name_site_column = info.names_site_in_key() and not source.captures_changes
-    if not (streams.needs_source_key(spec, info.registry) or may_name_site_column):
+    has_batch_key = needs_batch_key(info, "")
+    if not (streams.needs_source_key(spec, info.registry) or may_name_site_column or has_batch_key):
         return plugins
 
-    stream = streams.choose_stream_settings(spec, "", await source.describe_stream(""), info.registry, has_cursor=True)
-    stream = replace(stream, generation=job.generation, task_generation=job.generation)
     state = job.stream_states.get("")
-    if state and state.published and state.plan.generation == job.generation:
-        stream = continue_only_stream(info, stream, state.plan)
+    earlier = state.plan if state and state.published and state.plan.generation == job.generation else None
+    choose = functools.partial(streams.choose_stream_settings, spec, "", registry=info.registry, has_cursor=True)
+    if has_batch_key:
+        stream = await plan_with_batch_key(plugins, "", choose, earlier=earlier, has_rows=job.cursor is not None)
+    else:
+        stream = choose(await source.describe_stream(""))
+        if earlier is not None:
+            stream = continue_only_stream(info, stream, earlier)
+    stream = replace(stream, generation=job.generation, task_generation=job.generation)
     narrowed = plugins.derive_plugins(replace(job, stream=stream))
 
     since = job.since
@@ -542,9 +551,10 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
 
 
 async def choose_stream(
-    info: JobInfo, source: Source, name: str, label: str, *, rules_hash: str, was_replaced: bool
+    plugins: JobPlugins, source: Source, name: str, label: str, *, rules_hash: str, was_replaced: bool
 ) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
+    info = plugins.info
     job = info.job
     spec = info.spec
     state = info.job.stream_states.get(name)
@@ -559,9 +569,19 @@ async def choose_stream(
     if state and has_same_rules and (not job.run_policy.tracks_edits or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
 
-    stream = streams.choose_stream_settings(
-        spec, name, described, info.registry, has_cursor=has_cursor, was_replaced=was_replaced
-    )
+    def choose(stream: Stream) -> StreamPlan:
+        return streams.choose_stream_settings(
+            spec, name, stream, info.registry, has_cursor=has_cursor, was_replaced=was_replaced
+        )
+
+    if needs_batch_key(info, name):
+        starts_over = state is None or state.plan.task_generation != job.generation or reset > state.plan.reset
+        kept = state if has_same_rules and not starts_over else None
+        earlier = kept.plan if kept and kept.published else None
+        has_rows = bool(kept and kept.published_with_records)
+        stream = await plan_with_batch_key(plugins, name, choose, earlier=earlier, has_rows=has_rows)
+    else:
+        stream = choose(described)
     stream = replace(stream, label=label, task_generation=job.generation, rules_hash=rules_hash, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = plan_stream_start(info, replace(stream, serial=source.resumes_last_run), state)

@@ -2,7 +2,7 @@
 
 import contextlib
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -112,7 +112,7 @@ class ShardRun:
         try:
             self._switch_plugins(await narrow_to_only_stream(self.plugins, source))
         finally:
-            await source.shutdown()
+            await self.plugins.shut_down(source, self.plugins.info.source_step)
         self._run.step = NO_STEP
 
     async def _create_small_task(self) -> SmallTask | None:
@@ -317,7 +317,10 @@ class ShardRun:
         return reader.progress.build_final_fields() if reader else {}
 
     async def close(self) -> None:
-        closers = [sink.shutdown for sink in self._sinks]
+        closers: list[Callable[[], Awaitable[None]]] = [
+            functools.partial(self.plugins.shut_down, sink, self.plugins.info.name_sink_step(index))
+            for index, sink in enumerate(self._sinks)
+        ]
         if self._pipeline is not None:
             closers.append(self._pipeline.close)
         elif self._small_task is not None:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from collect_node._plugin.faults import FULL_REFRESH
 from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import Batch, Comparable, PositionMoved, Record, RecordError, RecordsRefused, Sink, TableError
-from node.core.protocol.jobs import FailedReport, JobCounts
+from node.core.protocol.jobs import NO_STEP, FailedReport, JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -43,6 +43,7 @@ class SinkServer:
         self._control = control
         self._describe_error = describe_error
         self._sink: Sink | None = None
+        self._sink_step = NO_STEP
         self._is_open = False
         self._received: dict[int, Sequence[Record]] = {}
         """The records that the sink may still refuse, by the number of their request."""
@@ -93,6 +94,7 @@ class SinkServer:
         match request.method:
             case sink_calls.CREATE:
                 self._sink = await self._plugins.create_sink(given["index"])
+                self._sink_step = self._plugins.info.name_sink_step(given["index"])
                 # A sink that routes changes is as typed as the sinks of its tables.
                 result = replace(SinkTraits.from_class(type(self._sink)), typed=self._sink.typed)
             case sink_calls.NEXT_BATCH:
@@ -168,6 +170,6 @@ class SinkServer:
         self._received = {}
         async with contextlib.AsyncExitStack() as stack:
             if sink is not None:
-                stack.push_async_callback(sink.shutdown)
+                stack.push_async_callback(self._plugins.shut_down, sink, self._sink_step)
             while self._readings:
                 stack.push_async_callback(self._readings.popitem()[1].aclose)

@@ -435,7 +435,7 @@ class ShardSinks:
         """Shut down all sinks. Their errors are only logged, because nothing committed depends on them."""
         for sink in self._sinks:
             try:
-                await sink.plugin.shutdown()
+                await self._plugins.shut_down(sink.plugin, sink.step)
             except Exception as error:  # noqa: BLE001 -- a sink that cannot close must not keep the others open
                 self._plugins.notices.log_event("a sink failed to close", error=type(error).__name__)
         self._sinks = []

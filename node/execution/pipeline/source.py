@@ -103,7 +103,7 @@ class ShardSource:
         plugin = self.plugin
         self.plugin = None
         if plugin is not None:
-            await plugin.shutdown()
+            await self._plugins.shut_down(plugin, self.step)
 
 
 class ReadAheadSource(ShardSource):

@@ -15,6 +15,7 @@ from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import ShardSource
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import needs_transforms
+from node.execution.stages.batch_keys import BatchKeyStage, uses_batch_key
 from node.execution.stages.buffering import BufferStage
 from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
 from node.execution.stages.choices import ChoicesStage
@@ -49,6 +50,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(info),
         StartZoneStage: reads_from_start(info),
+        BatchKeyStage: uses_batch_key(info),
         TransformStage: needs_transforms(plugins),
         LoneMessageStage: may_replace_by_message(info),
         MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),

@@ -25,6 +25,8 @@ def appends_for_lack_of_key(info: JobInfo) -> bool:
         return False
     if knows_keys(info.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
         return False
+    if job.stream is not None and job.stream.batch_key:  # the plan has said why the sinks do not use that key
+        return False
 
     for index, table in enumerate(info.spec.sink):
         sink = info.get_sink_traits(index)

@@ -5,6 +5,7 @@
     worker_process     the node's end of one worker process
     watchdog           when a worker must be killed for a hang or its memory, and which tasks then run alone
     blocked_code       finds the line at which an outside plugin blocks, from within its worker
+    plugin_logs        passes what outside plugins give to `logging` on to the log of their task
     crashed_targets    finds the target whose input crashes a worker
     spawning           starts the process of a worker
     worker             the main program of a worker process

@@ -15,7 +15,7 @@ from types import FrameType
 
 from collect_node._plugin.blocking import cancelled_calls, locate_plugin_line
 from collect_node.plugin import Plugin
-from node.execution.host.loop import current_job
+from node.execution.host.notices import current_notices
 from node.execution.workers.watchdog import UNRESPONSIVE_AFTER, OverdueCall
 from plugins.registry import list_plugin_packages
 
@@ -69,7 +69,8 @@ class PluginMonitor:
             description = f"{_name_plugin(next(keys, call.plugin_class.__name__))} did not return from {call.method}"
             if line:
                 description += f" ({line})"
-            calls.append(OverdueCall(call.number, call.variables.get(current_job), description))
+            notices = call.variables.get(current_notices)
+            calls.append(OverdueCall(call.number, notices.key if notices else None, description))
         return calls
 
     def _watch_loop(self) -> None:

@@ -7,6 +7,7 @@ is not sent the key of the mesh, and has no ledger and no HTTP API.
 import asyncio
 import functools
 import importlib
+import logging
 import operator
 import os
 import socket
@@ -25,6 +26,7 @@ from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables, read_original_variables
 from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
+from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
@@ -38,6 +40,7 @@ from node.execution.jobs.failures import build_refusal_report
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.small_tasks import LateBundles, LeaseContext
 from node.execution.workers.blocked_code import DirectWriter, PluginMonitor
+from node.execution.workers.plugin_logs import PluginLogHandler
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
@@ -150,10 +153,15 @@ class NodeConnection(asyncio.Protocol):
     def _watch_plugins(self, keys: Iterable[str]) -> None:
         """Prepare for outside plugins, which may block the event loop, and may log from a thread."""
         self._write = DirectWriter(self._transport.get_extra_info("socket").dup()).write
+        # This comes before the import, so that `logging.basicConfig` there adds no handler that would leak secrets.
+        logging.getLogger().addHandler(PluginLogHandler(self._list_job_notices))
         # They are imported first, because a slow import is no fault. One that does not load fails its jobs.
         plugins = {key: self._host.registry.find_plugin(*key.split(":", 1)) for key in keys}
         loaded = {key: plugin for key, plugin in plugins.items() if plugin is not None}
         self._monitor = PluginMonitor(loaded, lambda description: self._send(LoopBlocked(description)))
+
+    def _list_job_notices(self) -> list[JobNotices]:
+        return [job_run.plugins.notices for job_run in list(self._job_runs.values())]  # another thread may ask
 
     def _start_bundled_jobs(self, number: int, bundle: JobBundle) -> None:
         lease = LeaseContext(bundle.first, self._host)

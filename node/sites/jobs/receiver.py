@@ -516,7 +516,7 @@ class _ReceivedRun:
         self._sink = None
         if sink is not None:
             with contextlib.suppress(Exception):  # nothing that is committed depends on it
-                await sink.plugin.shutdown()
+                await self._plugins.shut_down(sink.plugin, sink.step)
 
 
 def _summarize_run(context: SinkContext, records: int) -> RunSummary:
