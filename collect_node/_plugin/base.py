@@ -91,39 +91,49 @@ def _defines_method(plugin: type, name: str) -> bool:
 
 
 class Plugin(ABC, Generic[OptionsT]):
-    """What sources, sinks and transforms have in common. The node creates instances without arguments.
+    """The common base class of sources, sinks and transforms.
+
+    Subclass one of those instead, and name the class of your options in brackets, as in `Source[MyOptions]`. The node
+    creates each instance without arguments, and then calls `initialize`. The first line of your class's docstring
+    describes the plugin in `collect plugins`.
 
     Attributes:
-        Options: The class of the options. `class MySource(Source[MyOptions])` sets it. Default: no options.
-        version: Default: the version of the package that contains the plugin.
-        modes: For a source, some of "full", "incremental" and "range". For a sink, of "append", "upsert" and "replace".
-        inline: Has no effect any more, because every plugin runs in a worker process.
-        typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
-            it gets lists of records: a sink with JSON values, and a transform with exact values such as `Decimal`.
-        operational_options: The options of a plugin that do not affect its output, such as timeouts and
-            credentials. If the user changes only these, the task keeps its cursor and its records. "s3.region"
-            names a key of a table. "url.user" and "url.parameters" name those parts of the URL of a database.
-        defining_options: The options that decide what is read or written. If one changes, the task starts over. An
-            option that is in neither set is treated like these.
-        template_options: The options in which the plugin replaces placeholders such as `{page}`, and refuses those
-            that it does not know. In other options that name a path, a URL or a table, the node refuses them all.
-        uses_paths: Whether `list_paths` may return any. Set if the class defines that method.
-        context: What the node provides. Set by `initialize`.
-        options: The options from the task file, with the values of secrets filled in. Set by `initialize`.
+        context: The services of the node. It is set by `initialize`.
+        options: The options from the task file, with the values of secrets filled in. It is set by `initialize`.
+        Options: The class of the options, which is taken from the brackets. By default the plugin has no options.
+        version: The version that `collect plugins` shows. By default it is that of the package that contains the
+            plugin.
+        typed: Set it to true in a sink or a transform that accepts `Columns`, and values in both their Python form and
+            their JSON form. By default a sink gets a list of dicts with JSON values, and a transform gets one with
+            exact values such as `Decimal`.
+        operational_options: The names of the options that do not affect which rows are read or written, such as
+            timeouts and credentials. If the user changes only these, the task keeps its cursor and its rows. A change
+            of any other option makes the task start over. `"s3.region"` names a key of a nested table, and `"url.user"`
+            and `"url.parameters"` name those parts of a database URL.
+        template_options: The names of the options in which the plugin itself replaces placeholders such as `{page}`.
+            The plugin must refuse placeholders that it does not know. In other options that name a path, a URL or a
+            table, the node refuses them all.
 
     """
 
     Options: ClassVar[type[Any]] = PluginOptions
     version: ClassVar[str | None] = None
-    modes: ClassVar[frozenset[str]] = frozenset()
-    inline: ClassVar[bool] = False
     typed: ClassVar[bool] = False
     operational_options: ClassVar[frozenset[str]] = frozenset()
     template_options: ClassVar[frozenset[str]] = frozenset()
-    defining_options: ClassVar[frozenset[str]] = frozenset()
-    uses_paths: ClassVar[bool] = False
     context: PluginContext
     options: OptionsT
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
+    modes: ClassVar[frozenset[str]] = frozenset()
+    """Internal. `Source` and `Sink` each declare and describe their own modes."""
+    inline: ClassVar[bool] = False
+    """Internal. Has no effect any more, because every plugin runs in a worker process."""
+    defining_options: ClassVar[frozenset[str]] = frozenset()
+    """Internal. The options that decide what is read or written. If one changes, the task starts over. An option that
+    is neither here nor in `operational_options` is treated like these."""
+    uses_paths: ClassVar[bool] = False
+    """Internal. Whether `list_paths` may return any. Set if the class defines that method."""
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
@@ -136,72 +146,106 @@ class Plugin(ABC, Generic[OptionsT]):
 
     @may_block
     async def initialize(self, context: PluginContext) -> None:
-        """Store `context` and `options`. To open connections, override it and call `super().initialize(context)`."""
+        """Prepare a new instance, before the node calls any other of its methods.
+
+        Override it to open connections, and call `super().initialize(context)` first, which sets `self.context` and
+        `self.options`.
+
+        Args:
+            context: The options of the plugin and the services of the node.
+
+        """
         self.context = context
         self.options = context.options
 
     @staticmethod
     def list_paths(options: OptionsT) -> Sequence[str]:
-        """List the `root:relative` paths that the plugin uses. The task then runs only on nodes that see them."""
+        """List the files and folders that the plugin uses, so that the task runs only on nodes that can see them.
+
+        Args:
+            options: The options of the plugin.
+
+        Returns:
+            Paths in the form `root:relative` or `relative`, as `Roots.resolve` takes them. By default there are none.
+
+        """
         return ()
 
     @staticmethod
     def list_hosts(options: OptionsT) -> Iterable[str]:
-        """List the URLs or hosts that the plugin connects to. A secret that is bound to other hosts is refused.
+        """List the servers to which the plugin connects, so that a secret which is bound to other hosts is refused.
 
-        Default: the options named url, host or endpoint, also with a prefix (token_url) or in a nested table.
+        Args:
+            options: The options of the plugin.
+
+        Returns:
+            URLs or host names. By default, the values of the options named `url`, `host` or `endpoint`, including those
+            with a prefix, such as `token_url`, and those in nested tables.
+
         """
         return find_addresses(options)
 
 
 class Source(Plugin[OptionsT]):
-    """Reads records. Only `collect` is required. One instance plans one run or collects one shard.
+    """The base class of a source that can resume reading at a position, such as an offset or a key.
 
-    For change data capture, or a faster `collect diff`, also inherit a class of the module `capabilities`.
+    Only `collect` is required. One instance plans one run or collects one shard, which is a part of a run that one node
+    reads. If your system cannot resume at a position, subclass `RecordSource` instead.
+
+    You may define each asynchronous method with a plain `def`. The node then calls it in a thread, so it may block. All
+    plain methods of an instance share one thread. An `async def` runs in the event loop, and must not block.
 
     Attributes:
-        effect: How often a record is delivered if nodes die. Always AT_LEAST_ONCE if the source is not `replayable`.
-        sharded: False: a run is always one shard with key "0", no start and no end, and may start without a call of
-            `plan`. A range run is always planned. Default: True if the class overrides `plan` or
-            `has_streams`.
-        replayable: False: the source gives each record only once, as a queue does. It then needs `acknowledge`, and
-            its positions must never repeat, or a sink would mistake new records for stored ones.
-        deterministic: False: a second read may give different batches, for example if they are timed. After a crash
-            the shard then continues at the position of its sinks, without reading the last commit again.
-        resumes_last_run: Each run continues at the position where the last one ended; see `Since`. The task uses mode
-            "incremental" without an [incremental] table. It must plan one shard for each stream. If it `has_streams`,
-            they run one at a time by default, and `has_field` gets an empty field and tells which of them can continue.
-        captures_changes: Whether it inherits `FollowsLog`. Do not set it yourself.
-        acknowledges, warms_up, discovers, offers_streams, describes_streams: Set if the class defines `acknowledge`,
-            `warm_up`, `discover`, `has_streams` or `describe_stream`. Otherwise the node saves the work around them.
-        reads_tables: It reads a database, which reports a failure as an error. So a result without rows is really
-            empty, and may replace earlier rows. For other sources that needs `expect.records = 0`.
-        tracks_changes: The source finds out from `source_state` what is new, so mode "incremental" needs no field.
-        repeats_keys: It may give several versions of a row, in any order. An upsert then keeps the one with the highest
-            cursor. `tracks_changes` implies it.
-        compares_runs: Each run reads everything and compares it with the last, as a crawl does. So a full task has a
-            state too, and every stream can be incremental. Set `tracks_changes` as well.
-        deduplicates_overlap: The source honours `Since.lag`, so a task may set `lag` although a sink has no key.
-        misses_late_commits: The cursor may pass rows of open transactions, so a task without `lag` gets a warning.
-        limits_own_rate: The source awaits `context.budget.take()` before each request. Otherwise the node applies the
-            task's rate limit, to records.
-        writes_paths: `list_paths` names folders that it writes to, as for downloads. They need not exist.
-        counted_positions: The numbers in positions count bytes, records or pages, so `collect task erase` does not
-            mistake them for the values of a field.
-        default_batch_records: Records per batch, unless the task sets `limits.batch_records`.
-        columnar: It yields `Columns` if `context.accepts_columns`. Its batches are then much larger by default.
-        declares_fields: The schema of a batch has all its fields, as for a table or the header of a CSV file.
-            Otherwise the names in a task are checked against a sample of the records.
-        schema: The types that `plan` has inferred from a sample. All shards find them in `CollectRequest.schema`.
-        stream_options: The options that name the only stream of a task. The first that is set stands for `{stream}`.
-        stream_filters: The options that only select among several streams. Changing them restarts no stream.
-        planned_bytes: `plan` may set it to the size of what it covers, if reading that twice is cheap and harmless. The
-            node may then collect a small run at once, without scheduling its shards.
-        highest_cursor: In an incremental run, `plan` may set it to the highest value of the cursor field in the whole
-            source. So may `collect`, if it has seen all records. The node warns if that is below the task's cursor.
-        unique_keys: Before its first batch, `collect` may set it to the fields of each unique index of the table.
-        source_state: JSON values that `plan` may set: what the plan covers of each part of the source, such as a file.
-            Once the run is published, later plans find them in `CollectRequest.source_state`.
+        modes: The modes that a task may use, out of `"full"`, `"incremental"` and `"range"`. The default is only
+            `"full"`.
+        effect: How often a row is delivered if nodes die. The default is exactly once. It is always at least once if
+            the source is not `replayable`.
+        sharded: Whether a run may have several shards. It is true if the class overrides `plan` or `has_streams`.
+            Otherwise a run is one shard with the key `"0"`, and may start without a call of `plan`, unless its mode is
+            `"range"`.
+        replayable: Set it to false if the system gives each row only once, as a queue does. The source must then
+            implement `acknowledge`. Its positions must never repeat, or a sink would mistake new rows for stored ones.
+        deterministic: Set it to false if reading again may give different batches, for example because they are cut by
+            time. After a crash, the shard then continues at the position of its sinks, without reading the last commit
+            again.
+        resumes_last_run: Set it to true if each incremental run continues at the position where the last one ended,
+            which it gets in `Since.value`. The task then needs no cursor field. The source must plan one shard for each
+            table. If it has several tables, they run one at a time by default, and `has_field` is called with an empty
+            field to ask which of them can continue.
+        tracks_changes: Set it to true if the source finds out what is new from `source_state`, so that the mode
+            `"incremental"` needs no cursor field. It implies `repeats_keys`.
+        source_state: JSON values that `plan` may assign, to record what the plan covers of each part of the source,
+            such as each file. Once the run is published, later plans find them in `CollectRequest.source_state`.
+        repeats_keys: Set it to true if the source may give several versions of a row, in any order. An upsert then
+            keeps the version with the highest cursor value.
+        reads_tables: Set it to true if the system reports every failure as an error, as a database does. A run without
+            rows may then replace earlier rows. For other sources, the task must allow that with `expect.records = 0`.
+        limits_own_rate: Set it to true if the source waits for `self.context.budget.take()` before each request. The
+            task's rate limit then counts requests. By default the node applies it to rows.
+        default_batch_records: The number of rows in a batch, unless the task sets `limits.batch_records`. The default
+            is 2,000.
+        columnar: Set it to true if the source yields `Columns` whenever `CollectContext.accepts_columns` is true. Its
+            batches are then much larger by default.
+        declares_fields: Set it to true if the schema of each batch lists all its fields. The node then checks the field
+            names in a task against that schema, instead of against a sample of the rows.
+        schema: The types that `plan` may assign after it has inferred them from a sample. All shards find them in
+            `CollectRequest.schema`.
+
+    Examples:
+        The position of this source is the last number that it has yielded.
+
+        ```python
+        from collect_node.plugin import Batch, PluginOptions, Source
+
+        class SquareSource(Source[PluginOptions]):
+            def collect(self, context):
+                position = context.resume
+                for first in range((position or 0) + 1, 21, context.batch_records):
+                    numbers = range(first, 21)[: context.batch_records]
+                    records = [{"id": n, "square": n * n} for n in numbers]
+                    yield Batch("", records, start=position, end=numbers[-1])
+                    position = numbers[-1]
+        ```
 
     """
 
@@ -211,31 +255,53 @@ class Source(Plugin[OptionsT]):
     replayable: ClassVar[bool] = True
     deterministic: ClassVar[bool] = True
     resumes_last_run: ClassVar[bool] = False
-    captures_changes: ClassVar[bool] = False
-    acknowledges: ClassVar[bool] = False
-    warms_up: ClassVar[bool] = False
-    discovers: ClassVar[bool] = False
-    offers_streams: ClassVar[bool] = False
-    describes_streams: ClassVar[bool] = False
     reads_tables: ClassVar[bool] = False
     tracks_changes: ClassVar[bool] = False
     repeats_keys: ClassVar[bool] = False
-    compares_runs: ClassVar[bool] = False
-    deduplicates_overlap: ClassVar[bool] = False
-    misses_late_commits: ClassVar[bool] = False
     limits_own_rate: ClassVar[bool] = False
-    writes_paths: ClassVar[bool] = False
-    counted_positions: ClassVar[bool] = False
     default_batch_records: ClassVar[int] = 2000
     columnar: ClassVar[bool] = False
     declares_fields: ClassVar[bool] = False
     schema: Schema = Schema()
-    stream_options: ClassVar[tuple[str, ...]] = ("stream",)
-    stream_filters: ClassVar[tuple[str, ...]] = ()
-    planned_bytes: int | None = None
-    highest_cursor: Any = None
-    unique_keys: Sequence[tuple[str, ...]] = ()
     source_state: Mapping[str, Any] = MappingProxyType({})
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
+    captures_changes: ClassVar[bool] = False
+    """Internal. Whether it inherits `FollowsLog`. Do not set it yourself."""
+    acknowledges: ClassVar[bool] = False
+    """Internal. Whether the class defines `acknowledge`. Otherwise the node saves the work around that method."""
+    warms_up: ClassVar[bool] = False
+    """Internal. Whether the class defines `warm_up`."""
+    discovers: ClassVar[bool] = False
+    """Internal. Whether the class defines `discover`."""
+    offers_streams: ClassVar[bool] = False
+    """Internal. Whether the class defines `has_streams`."""
+    describes_streams: ClassVar[bool] = False
+    """Internal. Whether the class defines `describe_stream`."""
+    compares_runs: ClassVar[bool] = False
+    """Internal. Each run reads everything and compares it with the last, as a crawl does. So a full task has a state
+    too, and every stream can be incremental. Set `tracks_changes` as well."""
+    deduplicates_overlap: ClassVar[bool] = False
+    """Internal. The source honours `Since.lag`, so a task may set `lag` although a sink has no key."""
+    misses_late_commits: ClassVar[bool] = False
+    """Internal. The cursor may pass rows of open transactions, so a task without `lag` gets a warning."""
+    writes_paths: ClassVar[bool] = False
+    """Internal. `list_paths` names folders that it writes to, as for downloads. They need not exist."""
+    counted_positions: ClassVar[bool] = False
+    """Internal. The numbers in positions count bytes, records or pages, so `collect task erase` does not mistake them
+    for the values of a field."""
+    stream_options: ClassVar[tuple[str, ...]] = ("stream",)
+    """Internal. The options that name the only stream of a task. The first that is set stands for `{stream}`."""
+    stream_filters: ClassVar[tuple[str, ...]] = ()
+    """Internal. The options that only select among several streams. Changing them restarts no stream."""
+    planned_bytes: int | None = None
+    """Internal. `plan` may set it to the size of what it covers, if reading that twice is cheap and harmless. The node
+    may then collect a small run at once, without scheduling its shards."""
+    highest_cursor: Any = None
+    """Internal. In an incremental run, `plan` may set it to the highest value of the cursor field in the whole source.
+    So may `collect`, if it has seen all records. The node warns if that is below the task's cursor."""
+    unique_keys: Sequence[tuple[str, ...]] = ()
+    """Internal. Before its first batch, `collect` may set it to the fields of each unique index of the table."""
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
@@ -260,89 +326,192 @@ class Source(Plugin[OptionsT]):
     @abstractmethod
     @may_block
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yield the batches of the shard, in order. The first one starts at `context.resume`."""
+        """Read the rows of one shard, in batches.
+
+        The node may stop after any batch, and another node may continue from its end. The source must then yield
+        exactly the remaining rows, so it needs a stable order.
+
+        Args:
+            context: The shard, the position at which to resume, and the desired size of a batch.
+
+        Yields:
+            The batches in order. The first one starts at `context.resume`, and each further one starts at the `end` of
+            the previous one.
+
+        Raises:
+            Retryable: The source cannot be read now, but a later attempt may succeed.
+            Permanent: A person must fix the problem.
+
+        """
 
     @may_block
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        """Split a run into shards that cover the request without overlapping. Must not write anything.
+        """Split a run into shards, which several nodes can read in parallel.
 
-        Default: call `check_connection`, and plan one shard.
+        It must not write anything, and the same request must give the same plan. By default it calls
+        `check_connection`, and plans one shard with the key `"0"`.
+
+        Args:
+            request: What the run asks for, including its mode and its cursor or range.
+
+        Returns:
+            Shards that together cover the request, and do not overlap.
+
         """
         await self.check_connection()
         return [ShardPlan(key="0")]
 
     @may_block
     async def check_connection(self) -> None:
-        """Check that the source can be read. Raise `Permanent` or `Retryable` with a text that names the remedy."""
+        """Check that the source can be reached, and accepts the credentials. By default it does nothing.
+
+        Raises:
+            Retryable: The source cannot be reached now.
+            Permanent: The options or the credentials are wrong.
+
+        """
 
     @staticmethod
     def check_file(options: OptionsT, file: Path) -> None:
-        """Raise `InvalidOption` if a file of `list_paths` cannot be read. Called at submit: read only a few bytes."""
+        """Check one of the files of `list_paths` when a task is submitted. By default it does nothing.
+
+        The submit waits for it, so read only a few bytes.
+
+        Args:
+            options: The options of the source.
+            file: The absolute path of the file.
+
+        Raises:
+            InvalidOption: The source cannot read this file with these options.
+
+        """
 
     @may_block
     async def discover(self) -> list[Stream]:
-        """List the tables, collections or queues that the source offers."""
+        """List the tables, collections or queues that the source offers.
+
+        Returns:
+            One entry for each of them. By default the list is empty.
+
+        """
         return []
 
     @staticmethod
     def has_streams(options: OptionsT) -> bool:
-        """Tell whether these options select several streams, such as all tables of a schema.
+        """Tell whether the options select several tables, such as all tables of a database schema.
 
-        The node then calls `list_streams`, and plans each stream with its own cursor and `source_state`: it calls
-        `plan` of the same instance once for each, and names the stream in `CollectRequest.stream`.
+        If so, the node calls `list_streams`. It then calls `plan` of the same instance once for each table, and names
+        that table in `CollectRequest.stream`. Each table has its own cursor and its own `source_state`.
+
+        Args:
+            options: The options of the source.
+
+        Returns:
+            True if each table is planned and collected separately. The default is false.
+
         """
         return False
 
     def list_selector_matches(self) -> list[SelectorMatches]:
-        """Tell what each selector of the options has found since `collect` was last called."""
+        """Internal. Tell what each selector of the options has found since `collect` was last called."""
         return []
 
     @may_block
     async def list_streams(self) -> list[str]:
-        """Name the streams that the options select. Default: all that `discover` finds."""
+        """List the tables that the options select, if `has_streams` is true.
+
+        Returns:
+            The names of the tables. By default, all that `discover` finds.
+
+        """
         return [stream.name for stream in await self.discover()]
 
     @may_block
     async def list_all_streams(self) -> list[str] | None:
-        """Name the streams including those that the option `exclude` leaves out. None: they are unknown."""
+        """Internal. Name the streams including those that the option `exclude` leaves out; None if that is unknown."""
         return None
 
     @may_block
     async def describe_stream(self, name: str) -> Stream:
-        """Return the fields and the primary key of a stream; of the only one if `name` is empty.
+        """Describe the fields and the primary key of a table, before any of its rows are read.
 
-        Override it so that sinks can upsert without a `key` in the task file. Default: nothing is known.
+        Sinks upsert by this key, unless the task file gives them another `key`. If you do not override this method, the
+        primary key in the `schema` of your batches is used instead.
+
+        Args:
+            name: The name of the table, or an empty string if the source has only one.
+
+        Returns:
+            The table with its schema. By default the schema is empty.
+
         """
         return Stream(name=name)
 
     @may_block
     async def has_field(self, stream: Stream, field: str) -> bool:
-        """Tell whether the field can be the cursor of a stream. If not, the node copies the stream in full."""
+        """Tell whether a field can serve as the cursor of a table. If it cannot, the node copies that table in full.
+
+        Args:
+            stream: The table, as `describe_stream` has described it.
+            field: The name of the cursor field. It is empty if the source has `resumes_last_run`.
+
+        Returns:
+            By default, true if the schema of the table has the field, or lists no fields at all.
+
+        """
         return not stream.schema.fields or field in stream.schema.index_fields()
 
     @may_block
     async def warm_up(self) -> None:
-        """Load drivers, sign in and fill the cache, but read no records. Another instance starts a run in seconds."""
+        """Internal. Load drivers, sign in and fill the cache, because another instance starts a run in seconds.
+
+        It must read no records.
+        """
 
     @may_block
     async def acknowledge(self, position: Position) -> None:
-        """Let the source forget the records up to this position: all sinks have committed them."""
+        """Let a queue forget the rows that all sinks have committed. By default it does nothing.
+
+        Args:
+            position: The end of the last committed batch.
+
+        """
 
     @property
     def needs_commit(self) -> bool:
-        """Whether the source gives no more records before the next `acknowledge`. The node then commits at once."""
+        """Whether the source can give no more rows before the next `acknowledge`. The node then commits at once."""
         return False
 
     @may_block
     async def shutdown(self) -> None:
-        """Release all resources. It may be called twice."""
+        """Close the connections and files of the source.
+
+        It may be called twice, and may take at most 30 seconds. An error in it is reported as a warning that names the
+        plugin.
+        """
 
 
 class RecordSource(Source[OptionsT]):
-    """A source without positions of its own. Only `read_records` is required.
+    """The base class of a source that simply yields rows, and keeps no positions of its own.
 
-    To resume an interrupted run, it reads from the beginning and skips the records that are already stored. A checksum
-    proves that they are the same records. If they are not, it delivers all records again, so none is lost.
+    Only `read_records` is required. To resume an interrupted run, the node reads from the beginning, and skips the rows
+    that are already stored. A checksum proves that they are still the same rows. If they are not, all rows are
+    delivered again, so none is lost, but some may arrive twice.
+
+    Examples:
+        ```python
+        from collect_node.plugin import PluginOptions, RecordSource
+
+        class WordOptions(PluginOptions):
+            path: str
+
+        class WordSource(RecordSource[WordOptions]):
+            def read_records(self):
+                with self.context.roots.resolve(self.options.path).open() as file:
+                    for line in file:
+                        yield {"word": line.strip()}
+        ```
+
     """
 
     effect = Effect.AT_LEAST_ONCE
@@ -351,14 +520,25 @@ class RecordSource(Source[OptionsT]):
 
     @abstractmethod
     def read_records(self) -> Iterable[Record] | AsyncGenerator[Record, None]:
-        """Yield all records, each as a dict, and in the same order each time if possible.
+        """Read all rows of the source, in the same order each time if possible.
 
-        A plain `def` runs in a thread, and may also return a list. It is suspended while the sinks are behind. An
+        A plain `def` runs in a thread, and is suspended while the sinks are behind. It may also return a list. An
         `async def` runs in the event loop, and must not block.
+
+        Yields:
+            One dict for each row. Do not change a list or a dict inside a row after you have yielded it.
+
+        Raises:
+            Retryable: The source cannot be read now, but a later attempt may succeed.
+            Permanent: A person must fix the problem.
+
         """
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        """Yield the records in batches. A position is [restarts, records since the last restart, their checksum]."""
+        """Internal. Yield the records in batches.
+
+        A position is [restarts, records since the last restart, their checksum].
+        """
         position = context.resume
         restarts, count, stored_checksum = position or (0, 0, "")
         async with contextlib.aclosing(_RecordReader(self)) as reader:
@@ -497,27 +677,77 @@ def _encode_record(record: object) -> bytes:
 
 
 class Sink(Plugin[OptionsT]):
-    """Stores the records of a shard together with its position. `open`, `write` and `commit` are required.
+    """The base class of a sink that stores each row exactly once, by committing rows together with their position.
 
-    One instance serves one shard or one `publish`. If your system cannot store positions, subclass `AppendSink`.
-    For anything more, such as `collect diff` or erasure, also inherit a class of the module `capabilities`.
+    `open`, `write` and `commit` are required. One instance writes one shard, or publishes one run. If your system
+    cannot store rows and a position in one transaction, subclass `AppendSink` instead.
+
+    You may define each asynchronous method with a plain `def`. The node then calls it in a thread, so it may block. All
+    plain methods of an instance share one thread. An `async def` runs in the event loop, and must not block.
 
     Attributes:
-        effect: How often a record is stored if nodes die.
-        is_append_only: It never takes a record back, as a queue, a webhook or a log. In mode "upsert" its consumers
-            keep the last record of each key.
-        refuses_at_commit: `commit` may raise `RecordsRefused`. The node then keeps records until they are committed.
-        upserts_by_default: If it can upsert, an incremental task without `mode` does so with the key of the source.
-        mirrors_changes: In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`.
-        publishes_changes: It turns the history of a source that `captures_changes` into events; see `changes`.
-        removes_rows: In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
-            "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`.
-        keeps_bookmarks: It is `Verifiable`, and stores the cursors of a job with its rows; see the module `bookmarks`.
-        stages_runs: Unless it upserts, records are invisible until `publish`, and a later run discards them.
-        separates_streams: The sink keeps records apart by `Batch.stream`, so its options need no `{stream}`.
-        separates_sites: It honours `PluginContext.scope`. A sink that can replace or mirror needs it to be used by a
-            task with `sites`.
-        stream_options: The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot.
+        modes: The write modes that a task may use, out of `"append"`, `"upsert"` and `"replace"`. The default is only
+            `"append"`.
+        effect: How often a row is stored if nodes die. The default is exactly once.
+        is_append_only: Set it to true if the system never takes a row back, as with a queue, a webhook or a log. In the
+            mode `"upsert"`, its consumers are expected to keep the last row of each key.
+        refuses_at_commit: Set it to true if `commit` may raise `RecordsRefused`. The node then keeps the rows in memory
+            until they are committed.
+        upserts_by_default: Whether an incremental task that names no write mode upserts by the primary key of its
+            source, provided that the sink can upsert. The default is true.
+        keeps_bookmarks: Set it to true if the sink is `Verifiable`, and keeps its state in a `Journal`. The cursors of
+            a task are then stored with its rows.
+        stages_runs: Set it to true if appended or replacing rows stay invisible until `publish`, and a later run
+            discards them if they were never published.
+        separates_streams: Set it to true if the sink keeps tables apart by `Batch.stream`, so that its options need no
+            `{stream}`.
+        separates_sites: Set it to true if the sink deletes, replaces and counts only the rows of `PluginContext.scope`.
+            A task with `sites` requires this of a sink that can replace or mirror.
+
+    Examples:
+        This sink appends to an SQLite file. It keeps the position of each shard in a second table.
+
+        ```python
+        import json
+        import sqlite3
+
+        from collect_node.plugin import Checkpoint, PluginOptions, PositionMoved, Sink, to_json
+
+        class StoreOptions(PluginOptions):
+            path: str
+
+        class StoreSink(Sink[StoreOptions]):
+            def initialize(self, context):
+                super().initialize(context)
+                self.db = sqlite3.connect(context.roots.resolve(self.options.path))
+                self.db.execute("CREATE TABLE IF NOT EXISTS records (record)")
+                self.db.execute("CREATE TABLE IF NOT EXISTS shards (id PRIMARY KEY, position)")
+                self.pending = []
+
+            def open(self, context):
+                self.id = f"{context.task}/{context.run}/{context.shard}"
+                return Checkpoint(self.read_position())
+
+            def write(self, batch):
+                self.pending += [(to_json(record),) for record in batch.records]
+
+            def commit(self, expected, to):
+                rows = self.pending
+                self.pending = []
+                with self.db:
+                    self.db.execute("BEGIN IMMEDIATE")
+                    if self.read_position() != expected:
+                        raise PositionMoved(self.read_position())
+                    self.db.executemany("INSERT INTO records VALUES (?)", rows)
+                    self.db.execute("REPLACE INTO shards VALUES (?, ?)", (self.id, to_json(to.position)))
+
+            def shutdown(self):
+                self.db.close()
+
+            def read_position(self):
+                row = self.db.execute("SELECT position FROM shards WHERE id = ?", (self.id,)).fetchone()
+                return json.loads(row[0]) if row else None
+        ```
 
     """
 
@@ -526,14 +756,21 @@ class Sink(Plugin[OptionsT]):
     is_append_only: ClassVar[bool] = False
     refuses_at_commit: ClassVar[bool] = False
     upserts_by_default: ClassVar[bool] = True
-    mirrors_changes: ClassVar[bool] = False
-    publishes_changes: ClassVar[bool] = False
-    removes_rows: ClassVar[bool] = False
     keeps_bookmarks: ClassVar[bool] = False
     stages_runs: ClassVar[bool] = False
     separates_streams: ClassVar[bool] = False
     separates_sites: ClassVar[bool] = False
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
+    mirrors_changes: ClassVar[bool] = False
+    """Internal. In mode "upsert" it follows the actions and keys of the module `changes`. See `Flushable`."""
+    publishes_changes: ClassVar[bool] = False
+    """Internal. It turns the history of a source that `captures_changes` into events; see `changes`."""
+    removes_rows: ClassVar[bool] = False
+    """Internal. In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
+    "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`."""
     stream_options: ClassVar[tuple[str, ...]] = ()
+    """Internal. The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot."""
 
     def __init_subclass__(cls, **keywords: Any) -> None:
         super().__init_subclass__(**keywords)
@@ -542,69 +779,144 @@ class Sink(Plugin[OptionsT]):
     @abstractmethod
     @may_block
     async def open(self, context: SinkContext) -> Checkpoint:
-        """Prepare to write one shard, and return its last committed checkpoint: `Checkpoint()` for a new shard."""
+        """Prepare to write one shard, and look up how far it has been stored.
+
+        Args:
+            context: The task, the run and the shard, with the write mode and the key.
+
+        Returns:
+            The last committed checkpoint of the shard, or `Checkpoint()` if it has none. The source resumes there.
+
+        """
 
     @abstractmethod
     @may_block
     async def write(self, batch: Batch) -> None:
-        """Accept a batch, to be stored by the next commit.
+        """Accept a batch of rows, which the next `commit` stores.
+
+        Args:
+            batch: The rows. It may have none, for example if it only announces the schema of an empty table.
 
         Raises:
-            RecordError: To refuse one record. Raise it before you accept any record of the batch. The node makes the
-                record a dead letter, and writes the rest of the batch again.
-            RecordsRefused: To refuse several records in the same way.
+            RecordError: The sink refuses one row. Raise it before you accept any row of the batch. The node turns that
+                row into a dead letter, and writes the rest of the batch again.
+            RecordsRefused: The sink refuses several rows in the same way.
 
         """
 
     @abstractmethod
     @may_block
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Store the written records and the checkpoint `to` atomically, if the stored position is still `expected`.
+        """Store the rows that were written since the last commit, and the new checkpoint, in one transaction.
 
-        An empty stream is one batch with a schema and no records. Its commit leads from position None to None.
+        First compare the stored position with `expected`, in the same transaction. If they differ, another node has
+        worked on the same shard, and these rows must not be stored. The commit of an empty table leads from the
+        position `None` to `None`.
+
+        Args:
+            expected: The position that the sink must have stored for this shard. It is `None` for the first commit.
+            to: The checkpoint to store, which a later `open` returns.
 
         Raises:
-            PositionMoved: The stored position is another one. Discard the uncommitted records first.
-            WriterFenced: The same, if the system lets only one writer of a shard commit.
+            PositionMoved: The stored position is not `expected`. Discard the uncommitted rows first. The node continues
+                from the stored position.
+            WriterFenced: The same, in a system that lets only the newest writer of a shard commit.
+            RecordsRefused: The system refuses some rows. This needs `refuses_at_commit`.
 
         """
 
     @may_block
     async def publish(self, run: RunSummary) -> None:
-        """Make the records of finished shards visible. Must be idempotent: it may run twice, on any node."""
+        """Make the rows of a run's finished shards visible. By default it does nothing.
+
+        It is called without `open`, on any node, and possibly twice, so it must be idempotent.
+
+        Args:
+            run: The run, with its finished shards and whether it replaces earlier runs.
+
+        """
 
     @may_block
     async def check_batch(self, batch: Batch) -> None:
-        """Raise the same `RecordError` as `write`, but store nothing. Finds the dead letters of a node that died."""
+        """Refuse the same rows as `write` would, without storing anything. By default it refuses none.
+
+        The node uses it to find the dead letters of a node that died after a commit.
+
+        Args:
+            batch: Rows that were already committed.
+
+        Raises:
+            RecordError: `write` would refuse this row.
+
+        """
 
     @staticmethod
     def choose_column(options: OptionsT, field: Field) -> Field | None:
-        """Return the column that the sink would create for a field, for `collect try`. None: it has no columns."""
+        """Tell which column the sink would create for a field, so that `collect try` can show it.
+
+        Args:
+            options: The options of the sink.
+            field: A field of the source.
+
+        Returns:
+            The column, or `None` if the sink has no columns, which is the default.
+
+        """
         return None
 
     @property
     def needs_commit(self) -> bool:
-        """Whether the sink holds as many uncommitted records as it can. The node then commits at once."""
+        """Whether the sink holds as many uncommitted rows as it can. The node then commits at once."""
         return False
 
     @staticmethod
     def is_case_sensitive(options: OptionsT) -> bool:
-        """Tell whether streams whose names differ only in case get different places. If not, one gets a suffix."""
+        """Tell whether the sink keeps tables apart if their names differ only in case.
+
+        Args:
+            options: The options of the sink.
+
+        Returns:
+            True if it does. The default is false, and the node then adds a suffix to one of the names.
+
+        """
         return False
 
     @may_block
     async def shutdown(self) -> None:
-        """Release all resources, and discard uncommitted records. It may be called twice."""
+        """Close the connections and files of the sink, and discard the rows that were not committed.
+
+        It may be called twice, and may take at most 30 seconds. An error in it is reported as a warning that names the
+        plugin.
+        """
 
 
 class AppendSink(Sink[OptionsT], RoutesChanges):
-    """A sink for a system that stores no positions, such as a queue or a webhook. Only `write` is required.
+    r"""The base class of a sink for a system that stores no positions, such as a queue or a webhook.
 
-    `write` must not return before the records are delivered. A sink that buffers them must deliver them in `commit`.
-    After a crash the shard resumes at its last reported position, so the last records may be written twice.
+    Only `write` is required, and it must not return before the rows are stored durably. A sink that buffers rows must
+    deliver them in `commit` instead. After a crash, the shard resumes at the position that it last reported to the
+    mesh, so the last rows may be written twice.
 
     Attributes:
-        shard: The shard whose records the sink takes. Set by `open`.
+        shard: The task, the run and the shard whose rows the sink receives. It is set by `open`.
+
+    Examples:
+        ```python
+        import os
+
+        from collect_node.plugin import AppendSink, PluginOptions, to_json
+
+        class LogOptions(PluginOptions):
+            path: str
+
+        class LogSink(AppendSink[LogOptions]):
+            def write(self, batch):
+                with self.context.roots.resolve(self.options.path).open("ab") as file:
+                    file.writelines(to_json(record) + b"\n" for record in batch.records)
+                    file.flush()
+                    os.fsync(file.fileno())
+        ```
 
     """
 
@@ -615,18 +927,32 @@ class AppendSink(Sink[OptionsT], RoutesChanges):
 
     @classmethod
     async def create_change_sink(cls, create_sink: Callable[[str], Awaitable[Any]], *, is_shared: bool) -> Sink | None:
-        """Give each table an instance of its own, unless all have the same options."""
+        """Internal. Give each table an instance of its own, unless all have the same options."""
         return None if is_shared else _TableRouter(create_sink, typed=cls.typed)
 
     @may_block
     async def open(self, context: SinkContext) -> Checkpoint:
-        """Store `shard`, and return the position that the shard has last reported to the mesh."""
+        """Prepare to write one shard, and set `self.shard`. If you override it, return the result of `super().open`.
+
+        Args:
+            context: The task, the run and the shard, with the write mode and the key.
+
+        Returns:
+            A checkpoint with the position that the shard has last reported to the mesh.
+
+        """
         self.shard = context
         return Checkpoint(context.resume)
 
     @may_block
     async def commit(self, expected: Position, to: Checkpoint) -> None:
-        """Do nothing, because `write` has delivered the records."""
+        """Deliver the rows that the sink has buffered. By default it does nothing, because `write` delivers them.
+
+        Args:
+            expected: The position of the previous commit, which this kind of sink need not check.
+            to: The new checkpoint, which it need not store.
+
+        """
 
 
 class _TableRouter(AppendSink[Any]):
@@ -660,77 +986,129 @@ class _TableRouter(AppendSink[Any]):
 
 
 class Transform(Plugin[OptionsT]):
-    """Changes records between source and sink. Only `apply` is required. It may run again on the same records.
+    """The base class of a transform, which changes rows between the source and the sinks.
+
+    Only `apply` is required. It may be called again with the same rows, and must then give the same result. Unlike in a
+    source or a sink, an `initialize` of your own must be an `async def`.
 
     Attributes:
-        new_fields: Stream -> the fields that go to the sinks for the first time. The run shows them, and later runs
-            find them in `InternalContext.known_fields`. To add one, assign a new dict; never change the old one.
-        tracks_origins: If the given batch has `origins`, `apply` returns new ones: for each record of the result, the
-            index of the given record that it was made of. The node needs them to follow updates and deletes. Without
-            this attribute, it calls `apply` once for each changed row.
-        runs_in_thread: Set it in `initialize` if `apply` may wait, or compute for long without the interpreter lock.
-            The node then calls it in a thread, so that other tasks go on. Otherwise it is called in the event loop.
-        is_cancelled: The node sets it if the job ends while `apply` runs in a thread. `apply` may then raise any
-            exception, to save work.
+        tracks_origins: Set it to true if `apply` returns new `Batch.origins` whenever the given batch has some. The
+            node needs them to follow updates and deletes in change data capture. By default it calls `apply` once for
+            each changed row instead, which is slower.
+        runs_in_thread: Set it to true in `initialize` if `apply` may block, or computes for long without the
+            interpreter lock. The node then calls `apply` in a thread, so that other tasks go on. By default it is
+            called in the event loop.
+        is_cancelled: The node sets it to true if the shard is stopped while `apply` runs in a thread. `apply` may then
+            raise any exception, to save work.
+
+    Examples:
+        ```python
+        from msgspec.structs import replace
+
+        from collect_node.plugin import PluginOptions, Transform
+
+        class TotalTransform(Transform[PluginOptions]):
+            def apply(self, batch):
+                records = [{**row, "total": row["price"] * row["quantity"]} for row in batch.records]
+                return replace(batch, records=records)
+        ```
 
     """
 
-    new_fields: dict[str, list[str]] = {}
     tracks_origins: ClassVar[bool] = False
     runs_in_thread: bool = False
     is_cancelled: bool = False
 
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
+    new_fields: dict[str, list[str]] = {}
+    """Internal. Stream -> the fields that go to the sinks for the first time. The run shows them, and later runs find
+    them in `InternalContext.known_fields`. To add one, assign a new dict; never change the old one."""
+
     @abstractmethod
     def apply(self, batch: Batch) -> Batch:
-        """Return a changed batch with the same positions. Must not modify the given batch or its records.
+        """Transform one batch of rows.
 
-        To refuse records, return them in `rejected`, or raise `RecordError` for one. The given batch has no `rejected`
-        and no `dropped`, because what the source left out is already counted.
+        Args:
+            batch: The rows. Do not modify the batch or its rows. Its `rejected` and `dropped` are empty, because the
+                node has already counted what the source left out.
+
+        Returns:
+            A new batch with the same `start` and `end`. To turn rows into dead letters, put them into its `rejected`.
+
+        Raises:
+            RecordError: The transform refuses one row, which becomes a dead letter.
+
         """
 
     def apply_to_keys(self, batch: Batch) -> Batch | None:
-        """Transform records that have only some fields, to find the keys of rows that must be deleted.
+        """Transform rows that have only some of their fields, to find the keys of the rows that a sink must delete.
 
-        Return the fields that follow from the given ones alone, with `origins`, and apply no filter. The default, None,
-        means that this is unknown. The node then calls `apply` with None in the other fields and ignores its errors. If
-        that gives no record, it takes the key to be unchanged. It checks the outcome against each row that it stores.
+        Implement it if the transform changes keys. By default the node calls `apply` with `None` in the missing fields,
+        and ignores its errors. If that gives no row, it assumes that the key is unchanged. It checks the outcome
+        against each row that it stores.
+
+        Args:
+            batch: The incomplete rows.
+
+        Returns:
+            A batch with `origins`, and with the fields that follow from the given ones alone. Apply no filter to it.
+            The default, `None`, means that the transform cannot tell.
+
         """
         return None
 
     @staticmethod
     def source_field(options: OptionsT, field: str, /) -> str:
-        """Return the name that a field had before this transform; "" if it is new or if that is unknown.
+        """Tell which field of the input becomes a given field of the output.
 
-        The node calls it at submit, to check that the fields which a sink needs still exist.
+        The node calls it when a task is submitted, to check that the fields which a sink needs still exist.
+
+        Args:
+            options: The options of the transform.
+            field: The name of a field after the transform.
+
+        Returns:
+            Its name before the transform. The default, an empty string, means that the field is new, or that its origin
+            is unknown.
 
         Raises:
-            LookupError: No record has the field afterwards. The text gives the reason, such as "a transform drops".
+            LookupError: No row has this field after the transform. The text gives the reason, such as "a transform
+                drops".
 
         """
         return ""
 
     @staticmethod
     def trace_key(options: OptionsT, stream: str, field: str, source_type: Type, /) -> str:
-        """Return the name that a column of the primary key has after this transform.
+        """Tell whether a column of the primary key still identifies a row after the transform, and under which name.
 
-        Return "" if the column may no longer identify a record: it is dropped or masked, a cast may make two values
-        equal, or one record becomes several. This is the default. Sinks then upsert only with a `key` from the task
-        file. `source_type`: the type that the column has in the source.
+        Unless all columns of the key survive, a sink can upsert only if the task file gives it a `key`.
+
+        Args:
+            options: The options of the transform.
+            stream: The name of the table.
+            field: The name of the column before the transform.
+            source_type: The type that the column has in the source.
+
+        Returns:
+            Its name after the transform. Return an empty string, which is the default, if the column is dropped or
+            masked, if a cast may make two of its values equal, or if one row becomes several.
+
         """
         return ""
 
     @staticmethod
     def describe_names(options: OptionsT, /) -> TransformNames:
-        """Tell which fields the options name, so that the node can check them before a record is written."""
+        """Internal. Tell which fields the options name, so that the node can check them before it writes a record."""
         return TransformNames()
 
     def list_received_fields(self, batch: Batch) -> list[str]:
-        """List the fields of a batch under the names that the options use for them."""
+        """Internal. List the fields of a batch under the names that the options use for them."""
         return list_batch_fields(batch)
 
     @staticmethod
     def trace_visible_field(options: OptionsT, field: str, /) -> str:
-        """Return the name of a field after this transform; "" if it hides any part of it, or if that is unknown.
+        """Internal. Return the name of a field after this transform; "" if it hides any part of it, or may do so.
 
         A dead letter shows only the fields that stay visible up to the last transform that hides one.
         """
@@ -738,7 +1116,7 @@ class Transform(Plugin[OptionsT]):
 
     @staticmethod
     def list_verbatim_fields(options: OptionsT, /) -> list[str]:
-        """List the fields whose spelling matters to a `typed` transform, for example because it hashes them.
+        """Internal. List the fields whose spelling matters to a `typed` transform, for example because it hashes them.
 
         A source that infers its types then gives the JSON number 17 as it is, and not as 17.0 in a column of floats.
         """

@@ -162,7 +162,8 @@ def run_async(awaitable: Awaitable[T]) -> T:
         The result of the awaitable.
 
     Raises:
-        RuntimeError: The caller is not a plain method that the node has called, or is in a thread of its own.
+        RuntimeError: The caller is not a plain method that the node has called, or runs in a thread that the plugin
+            has started itself.
 
     """
     if _current.call is None:

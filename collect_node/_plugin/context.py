@@ -33,14 +33,15 @@ MAX_DOWNLOAD = 10 << 30
 
 
 class Scope(msgspec.Struct, frozen=True):
-    """The part of a shared destination that a sink may replace, delete and count: the rows with `value` in `column`.
+    """The rows that belong to one site or target, in a destination that many of them share.
 
-    Each record has that value, and the column is the first of any key. Each scope has its own task id. Its records are
-    not trusted. A scope without a value is false, and stands for the whole destination.
+    A sink may replace, delete and count only the rows that have `value` in `column`. Each row that it receives has that
+    value, and the column is the first of any key. Each scope has its own task id. Do not trust the names of its tables
+    and fields. A scope without a value is false, and stands for the whole destination.
 
     Attributes:
-        column: An underscore and a noun in lower case, such as `_site`.
-        value: For a site, at most 63 characters, which are valid as the name of a folder. For a target, at most 255.
+        column: The name of the column, such as `_site` or `_target`.
+        value: The name of the site, with at most 63 characters, or the id of the target, with at most 255.
 
     """
 
@@ -52,12 +53,12 @@ class Scope(msgspec.Struct, frozen=True):
 
     @property
     def noun(self) -> str:
-        """What messages call the scope, such as "site"."""
+        """The word for this kind of scope in a message, such as `"site"`."""
         return self.column.removeprefix("_")
 
     @property
     def folder(self) -> str:
-        """A name that is valid in any file system, and differs from that of any other scope in more than case."""
+        """A folder name for the scope, which is valid in any file system, and unique even if case is ignored."""
         if self.column == SITE or _PLAIN_FOLDER.fullmatch(self.value):
             return self.value
         readable = "-".join(re.findall("[a-z0-9]+", self.value.lower()))[-40:].lstrip("-")
@@ -68,29 +69,44 @@ NO_SCOPE = Scope()
 
 
 class Roots(Protocol):
-    """The folders that plugins may use. Paths have the form `root:relative`; without a root the root is `default`."""
+    """The folders that the node allows plugins to use, as `context.roots`."""
 
     def resolve(self, path: str) -> Path:
-        """Return the absolute path. Raises Permanent (code "path") if the root is unknown or the path leaves it."""
+        """Turn a path from the options into an absolute path on this node.
+
+        Args:
+            path: A path in the form `root:relative`. Without a root, it is relative to the root `default`.
+
+        Returns:
+            The absolute path. The file need not exist.
+
+        Raises:
+            Permanent: With the code `"path"`, if the root is unknown, or if the path leads out of it.
+
+        """
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
-        """Return the root as a `Tree`, which no link can lead out of, and the path in it. Raises as `resolve`."""
+        """Internal. Return the root as a `Tree`, which no link can lead out of, and the path in it.
+
+        It raises the same errors as `resolve`.
+        """
 
 
 class Metrics(Protocol):
-    """Counters of a plugin. The node's metrics show them under the plugin's name."""
+    """The counters of a plugin, as `context.metrics`. The node publishes them for Prometheus, by plugin."""
 
     def count(self, name: str, amount: int = 1) -> None:
-        """Add `amount` to the counter with this name."""
+        """Increase a counter.
+
+        Args:
+            name: The name of the counter.
+            amount: The number to add.
+
+        """
 
 
 class RaiseAlert(Protocol):
-    """Alerts the operators while the run continues. The alert is resolved an hour after the last call.
-
-    `recurring`: each run raises it while its cause lasts, so it ends when a later run succeeds without it.
-    `resolved`: the cause is gone, so end the alert with this text now.
-    `fault`: what the alert is about. With the cause `TABLE_STOPPED`, it lasts while that table is stopped.
-    """
+    """The function `context.alert`, which alerts the operators while the run continues."""
 
     async def __call__(
         self,
@@ -100,7 +116,19 @@ class RaiseAlert(Protocol):
         recurring: bool = False,
         resolved: bool = False,
         fault: Fault = NO_FAULT,
-    ) -> None: ...
+    ) -> None:
+        """Raise an alert without failing the run. It is resolved an hour after the last call with its text.
+
+        Args:
+            text: The message for the operators, such as "the API key expires in 3 days".
+            critical: Whether the alert is critical. By default it is a warning.
+            recurring: Set it to true if each run raises the alert while its cause lasts. The alert then ends when a
+                later run succeeds without raising it.
+            resolved: Set it to true if the cause is gone, to end the alert with this text now.
+            fault: Internal. What the alert is about. With the cause `TABLE_STOPPED`, it lasts while that table is
+                stopped.
+
+        """
 
 
 async def _ignore_alert(text: str, **_: object) -> None:
@@ -128,19 +156,27 @@ class WriteReport(NamedTuple):
 
 
 class Budget(Protocol):
-    """The rate limit of this shard. A source with `limits_own_rate` awaits it before each request."""
+    """The share of the task's rate limit that one shard may use, as `context.budget`."""
 
     async def take(self, amount: float = 1) -> None:
-        """Wait until the rate limit allows `amount` more requests."""
+        """Wait until the rate limit allows more requests. A source with `limits_own_rate` calls it before each one.
+
+        Args:
+            amount: The number of requests that the source is about to send.
+
+        """
 
 
 class Permit(msgspec.Struct):
-    """Allows one request. Set its attributes before the permit is released.
+    """The permission to send one request under a shared limit, from `context.permit()` or `Resources.allocate`.
+
+    Set its attributes before the `async with` block ends, so that the limit can adapt to the server.
 
     Attributes:
-        outcome: The seconds that the request took, and whether the target was overloaded.
-        is_rate_limited: The response reported a rate limit. This closes the key for all tasks that share it.
-        retry_after: The seconds until that limit ends, or None if the response did not say.
+        outcome: A pair of the seconds that the request took, and whether the server was overloaded.
+        is_rate_limited: Set it to true if the response has reported a rate limit. All tasks that share the limit then
+            wait.
+        retry_after: The seconds until the server's rate limit ends, or `None` if the response did not say.
 
     """
 
@@ -150,41 +186,79 @@ class Permit(msgspec.Struct):
 
 
 class Network(Protocol):
-    """The `[network]` rules of the node, for plugins that open their own connections."""
+    """The `[network]` rules of the node, as `context.network`, for a plugin that opens its own connections."""
 
     async def check_host(self, host: str, port: int) -> Sequence[str]:
-        """Resolve a host and check its addresses. Connect to one of those returned: another look-up may differ.
+        """Resolve a host name, and check that the node may connect to it.
 
-        Raises Permanent (code "network") if the rules refuse an address, and Retryable (code "unreachable") if the host
-        has none.
+        Args:
+            host: A host name or an IP address.
+            port: The port to which the plugin will connect.
+
+        Returns:
+            The IP addresses of the host. Connect to one of these, because a second look-up could give others.
+
+        Raises:
+            Permanent: With the code `"network"`, if the rules refuse an address.
+            Retryable: With the code `"unreachable"`, if the host has no address.
+
         """
 
 
 class Settings(Protocol):
-    """Values that admins set with `collect config set plugins.PLUGIN.NAME VALUE`. Only a node has settings."""
+    """The values that admins set with `collect config set plugins.PLUGIN.NAME VALUE`, as `context.settings`."""
 
     async def get(self, name: str) -> Any:
-        """Return the JSON value of a setting, or None if it is not set."""
+        """Read one setting of this plugin.
+
+        Args:
+            name: The name of the setting, without `plugins.PLUGIN.`.
+
+        Returns:
+            Its JSON value, or `None` if it is not set.
+
+        """
 
     def watch(self, name: str) -> AsyncIterator[Any]:
-        """Yield the value now, and again after each change."""
+        """Follow one setting of this plugin, with `async for`.
+
+        Args:
+            name: The name of the setting, without `plugins.PLUGIN.`.
+
+        Yields:
+            Its present JSON value, and then the new value after each change.
+
+        """
 
 
 class Resources(Protocol):
-    """The limits that all tasks of a tenant share, on all nodes. Only a node has them."""
+    """The rate and concurrency limits that all tasks of a tenant share on all nodes, as `context.resources`."""
 
     def allocate(self, key: str) -> AbstractAsyncContextManager[Permit]:
-        """Wait for a permit of `concurrency.KEY` and a token of `rates.KEY`. The end of the block frees the permit.
+        """Wait until a shared limit allows one more request.
 
-        Raises Retryable (code "rate") if the key has neither setting, or if the mesh has no majority.
+        Args:
+            key: The name of the limit, as in the settings `concurrency.KEY` and `rates.KEY`.
+
+        Returns:
+            An asynchronous context manager that gives the `Permit`, and releases it at the end of the block.
+
+        Raises:
+            Retryable: With the code `"rate"`, if the key has neither setting, or if the mesh has no majority.
+
         """
 
     async def status(self) -> list[dict[str, Any]]:
-        """Return the limits of the tenant and their use, as `GET /v1/resources` gives them."""
+        """List the limits of the tenant, and how much of each is used.
+
+        Returns:
+            One dict for each limit, as in the response to `GET /v1/resources`.
+
+        """
 
 
 class HeldLock(Protocol):
-    """A lock that this plugin holds."""
+    """A lock that the plugin holds, inside a block of `Locks.hold`."""
 
     @property
     def number(self) -> int:
@@ -195,45 +269,79 @@ class HeldLock(Protocol):
         """Whether the lock could not be renewed in time. Another holder may have it now."""
 
     def require_held(self) -> None:
-        """Raise Retryable (code "lock-lost") if the lock is lost. Call it before each step that the lock protects."""
+        """Make sure that the lock is still held. Call it before each step that the lock protects.
+
+        Raises:
+            Retryable: With the code `"lock-lost"`, if the lock could not be renewed in time.
+
+        """
 
 
 class Locks(Protocol):
-    """Named locks, shared by all tasks of a tenant on all nodes: `async with context.locks.hold("name") as lock`.
+    """The named locks that all tasks of a tenant share on all nodes, as `context.locks`.
 
-    A lock needs a majority of the replicas of its slot. During a network partition the minority side can neither take
-    nor keep a lock. The lock is renewed while it is held.
+    A lock needs a majority of the nodes that store it. During a network partition, the minority can neither take nor
+    keep a lock.
 
-    A lock cannot stop a process that was frozen and wakes up after another holder took the lock. If a step must never
-    happen twice, send `lock.number` with it and let the resource refuse a smaller number than it has seen.
+    A lock cannot stop a process that was frozen, and wakes up after another holder has taken the lock. If a step must
+    never happen twice, send `HeldLock.number` with it, and let your system refuse a smaller number than it has seen.
     """
 
     def hold(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> AbstractAsyncContextManager[HeldLock]:
-        """Take the lock, hold it during the block, then free it. Raises Retryable (code "lock-lost") if it was lost.
+        """Hold a lock during a block, as in `async with context.locks.hold("export") as lock`.
 
         Args:
             name: The name of the lock.
-            ttl: Seconds after which the lock expires if it is not renewed.
-            wait: Seconds to wait for it before Retryable (code "locked") is raised. None: no limit.
+            ttl: The seconds after which the lock expires if its node dies. It is renewed as long as the block runs.
+            wait: The most seconds to wait for the lock. By default there is no limit.
+
+        Returns:
+            An asynchronous context manager that gives the `HeldLock`, and releases it at the end of the block.
+
+        Raises:
+            Retryable: With the code `"locked"` if the lock is still taken after `wait`, or with the code `"lock-lost"`
+                if it was lost during the block.
 
         """
 
 
 class Cache(Protocol):
-    """Values that all tasks of a tenant share, on all nodes. An entry may be missing at any time.
+    """The cache that all tasks of a tenant share on all nodes, as `context.cache`.
 
-    `kind`: a fixed word for what the values are, such as "robots". The metrics show the hits of each kind. A key may
-    contain credentials, because only its hash is stored. After a `put` other nodes may see the old value for a minute.
-
-    `durable`: the entry is written to the disks of up to three nodes, and ordinary entries do not displace it. Never
-    store a different value under its key. Only durable calls can fail, with Retryable (code "cache").
+    An entry may be missing at any time. After a `put`, other nodes may still see the old value for a minute. A key may
+    contain credentials, because only its hash is stored.
     """
 
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
-        """Return the entries of those keys that are in the cache."""
+        """Look up entries in the cache.
+
+        Args:
+            kind: The word under which the entries were stored.
+            keys: The keys to look up.
+            durable: Whether the entries were stored as durable.
+
+        Returns:
+            The values by key. Keys that are not in the cache are left out.
+
+        Raises:
+            Retryable: With the code `"cache"`, if a durable look-up fails. An ordinary one never fails.
+
+        """
 
     async def put(self, kind: str, entries: Mapping[str, bytes], *, ttl: float, durable: bool = False) -> None:
-        """Keep the entries for `ttl` seconds. A value above 3 MiB is not kept."""
+        """Store entries in the cache.
+
+        Args:
+            kind: A fixed word for what the values are, such as `"robots"`. The metrics show the hits of each kind.
+            entries: The values by key. A value of more than 3 MiB is not kept.
+            ttl: The seconds for which the entries are kept.
+            durable: Write the entries to the disks of up to three nodes, where ordinary entries do not displace them.
+                Never store a different value under the key of a durable entry.
+
+        Raises:
+            Retryable: With the code `"cache"`, if durable entries cannot be stored. An ordinary call never fails.
+
+        """
 
 
 class _NoCache:
@@ -432,7 +540,8 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
 class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     """The options of a plugin and the services that the node offers to it. A plugin finds it in `self.context`.
 
-    Outside a node, as in `collect try` and in tests, the optional services may be None.
+    Outside a node, as in `collect try` and in tests, the optional services may be `None`. In a plain `def`, wait for
+    an asynchronous service with `run_async`. You do not import the classes of the services.
 
     Attributes:
         options: An instance of the plugin's `Options`, with the values of secrets filled in.
@@ -446,7 +555,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
             `level="warning"` or `level="error"` for a problem.
         warn: `warn(text)` adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are
             shown once.
-        alert: Alerts the operators while the run continues.
+        alert: `await alert(text)` alerts the operators while the run continues.
         count_changed_values: `count_changed_values(field, reason, count)` tells the user that values were not stored
             exactly, for example `("born", "a zero date was stored as null", 3)`.
         refresh: The remedy of replacing the copy with a full refresh, for the text of an error or a warning.
@@ -492,6 +601,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     shared: dict[Hashable, Any] | None = None
 
     internal: InternalContext = InternalContext()  # not part of the public API
+    """Internal. The services that only built-in plugins use."""
 
     if not TYPE_CHECKING:  # type checkers must not accept these names
 

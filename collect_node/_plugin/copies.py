@@ -26,14 +26,16 @@ HISTORY_OBSTACLE = "it holds a history of changes, not the rows of the source; c
 
 
 class CopyContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The copy of one stream, as the task with the id `task` writes it.
+    """Names the copy of one table that a `Comparable` sink is asked about, and says how its task writes it.
 
     Attributes:
-        stream: Stands for `{stream}` in the sink's `stream_options`.
-        key: The fields that identify a record; empty if there are none.
-        mode: "upsert", "replace" if each run replaces the earlier ones, or "append" if it adds to them.
-        changes: The source `captures_changes`. Unless the mode is "upsert", the destination then holds a history.
-        count_limit: `count_copy` may stop when it has counted this many rows.
+        task: The id of the task.
+        stream: The name of the table. A sink that replaces `{stream}` in its options itself uses this name.
+        key: The names of the fields that identify a row. It is empty if there are none.
+        mode: `"upsert"`, `"replace"` if each run replaces the earlier ones, or `"append"` if it adds to them.
+        changes: Whether the rows come from change data capture. Unless the mode is `"upsert"`, the destination then
+            holds a history of changes.
+        count_limit: The number of rows at which `Comparable.count_copy` may stop counting, or `None` for no limit.
 
     """
 
@@ -46,12 +48,14 @@ class CopyContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RowSelection(msgspec.Struct, frozen=True, kw_only=True):
-    """The rows to read; by default all. A sink may yield further rows, because the caller selects them again.
+    """The rows of a table that a comparison needs, by their key. By default it selects all rows.
 
     Attributes:
-        above, up_to: Select `above < value <= up_to` in the first field of the key, which holds integers. None: no
-            limit on that side. A value that is not an integer belongs to the range without `up_to`.
-        keys: Select the rows with these keys. Each has the JSON form of one value for each field of the key.
+        above: Selects the rows in which the first field of the key is above this integer. `None` means no lower limit.
+        up_to: Selects the rows in which that field is at most this integer. `None` means no upper limit, and also
+            selects the values that are not integers.
+        keys: If it is not `None`, it selects the rows with these keys. Each key is a list with one value for each of
+            its fields, in JSON form.
 
     """
 
@@ -64,26 +68,24 @@ ALL_ROWS = RowSelection()
 
 
 class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """What a comparison must know about a copy besides its rows.
+    """How a sink stores the copy of a table, as `Comparable.describe_copy` returns it.
 
     Attributes:
-        schema: The types of the columns that the task writes. Empty if each value has its own type, as in JSON.
-        has_columns: `schema` lists all columns, so a field that it lacks cannot be stored.
-        system: As in `Field.native`, if each value from a source of that system keeps its own type.
-        ignores_case: The name of a column may differ in case from that of its field.
-        seeks: `read_copy` reads only the selected rows. Otherwise each call reads the whole copy.
-        keeps_old_rows: Rows that the source has deleted, or earlier versions of rows, stay without a mark. So a row
-            that only the copy has is not a difference.
-        merges_keys: The sink keeps one row for each key, even if the source has several.
-        added_fields: The destination adds these fields to records that lack them.
-        is_shared: The destination also has rows from elsewhere, so a repair must not delete any.
-        null_text: The format has only text, and writes null as this text. It cannot tell the two apart.
-        time_unit: The sink cuts dates with a time to this unit, and tells the user so.
-        nulled_values: The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so.
-        binary_json_columns: These columns store JSON parsed, so they keep only the last value of a repeated key.
-        repair_obstacle: Why `repair_copy` would refuse, and what to do instead; "" if it would not.
-        repeats_rows: Each run appends all rows again, so equal rows are not duplicates. The node sets it.
-        zones: The sink has converted times in these zones.
+        schema: The types of the columns that the task writes. It is empty if each value has its own type, as in JSON.
+        has_columns: Whether `schema` lists all columns, so that a field which it lacks cannot be stored.
+        system: The name of the system as in `Field.native`, if values from a source of the same system keep their own
+            types.
+        ignores_case: Whether the name of a column may differ in case from the name of its field.
+        seeks: Whether `read_copy` reads only the selected rows. Otherwise each call reads the whole copy.
+        keeps_old_rows: Whether deleted rows, or earlier versions of rows, stay in the copy without a mark. A row that
+            only the copy has is then not a difference.
+        merges_keys: Whether the sink keeps one row for each key, even if the source has several.
+        added_fields: The names of the fields that the destination adds to rows that lack them.
+        is_shared: Whether the destination also has rows from elsewhere, so that a repair must not delete any.
+        null_text: In a format that has only text, the text that stands for null, and cannot be told apart from it.
+        time_unit: The unit to which the sink cuts timestamps, which is `"s"`, `"ms"`, `"us"` or `"ns"`.
+        repair_obstacle: Why `repair_copy` would refuse, and what the user can do instead. It is empty if a repair is
+            possible.
 
     """
 
@@ -99,18 +101,24 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     null_text: str | None = None
     time_unit: TimeUnit = "ns"
     nulled_values: tuple[Literal["zero date", "decimal"], ...] = ()
+    """Internal. The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so."""
     binary_json_columns: tuple[str, ...] = ()
+    """Internal. These columns store JSON parsed, so they keep only the last value of a repeated key."""
     repair_obstacle: str = ""
     repeats_rows: bool = False
+    """Internal. Each run appends all rows again, so equal rows are not duplicates. The node sets it."""
     zones: TableZones = UTC_ZONES
+    """Internal. The sink has converted times in these zones."""
 
 
 class Repair(msgspec.Struct, frozen=True, kw_only=True):
-    """Rows to rewrite, on the condition that the task has not written them since they were compared.
+    """The rows that `Repairable.repair_copy` must rewrite, unless the task has changed them since they were compared.
 
     Attributes:
-        rows: The records to upsert, as `Sink.write` gets them. Other rows with their keys must not remain.
-        deleted: The keys of the rows to delete, or to mark as deleted.
+        rows: The rows to upsert, in the form in which `Sink.write` gets them. No other row with one of their keys may
+            remain.
+        deleted: The keys of the rows to delete, or to mark as deleted. Each key is a list with one value for each of
+            its fields.
         selection: The keys of all these rows.
         digest: `digest_rows` of what `read_copy` gave for `selection`, before `rows` were read from the source.
 
@@ -123,7 +131,15 @@ class Repair(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def digest_rows(batches: Iterable[Batch]) -> int:
-    """Return a digest of records that ignores their order, and nulls."""
+    """Compute a checksum of rows, to notice whether they have changed.
+
+    Args:
+        batches: The rows, as `Comparable.read_copy` yields them.
+
+    Returns:
+        A number that does not depend on the order of the rows, or on fields whose value is null.
+
+    """
     records = (record for batch in batches for record in batch.records)
     filled = ({name: value for name, value in record.items() if value is not None} for record in records)
     return sum(int.from_bytes(blake2b(to_json(to_json_value(record)), digest_size=8).digest()) for record in filled)

@@ -20,11 +20,17 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 Record = dict[str, Any]
-"""One record: field name -> value, in its Python form or its JSON form; see `types`. Untyped sources such as CSV give
-strings. A JSON number with more digits than a float holds is a `decimal.Decimal`."""
+"""One row, as a dict from the name of each field to its value.
+
+A value may have its Python form, such as a `datetime`, or its JSON form, such as `"2024-01-31T10:00:00Z"`. A JSON
+number with more digits than a float holds is a `decimal.Decimal`.
+"""
 
 Position = Any
-"""Where a shard can resume: a JSON value that its source orders. None: nothing yet."""
+"""A JSON value that says how far a shard has been read, such as an offset or the last key.
+
+Only the source interprets it. Sinks store it and compare it for equality. `None` means that nothing has been read yet.
+"""
 
 Token = tuple[int, str, int]
 """`(epoch, node id, boot)`: the fencing token of leases and commits. The larger tuple is newer."""
@@ -36,14 +42,27 @@ _SHORT_NUMBER = re.compile(r"-?\d{1,4}")
 
 
 class Effect(enum.Enum):
-    """How often a sink stores a record, or a source delivers it, even if nodes die."""
+    """The delivery guarantee of a source or a sink: how often a row arrives, even if nodes die.
+
+    Attributes:
+        EXACTLY_ONCE: No row is lost, and none is repeated.
+        AT_LEAST_ONCE: No row is lost, but some may be repeated after a crash.
+
+    """
 
     EXACTLY_ONCE = "exactly once"
     AT_LEAST_ONCE = "at least once"
 
 
 class Rejected(msgspec.Struct, frozen=True):
-    """A record that could not be read. It becomes a dead letter with its `raw` form, a `reason` and a short `code`."""
+    """A row that a source could not read, or a transform could not change. It becomes a dead letter.
+
+    Attributes:
+        raw: The row as it was found, such as the text of a malformed line.
+        reason: What is wrong with it, for the user.
+        code: A short, stable word by which dead letters can be filtered.
+
+    """
 
     raw: Any
     reason: str
@@ -51,14 +70,14 @@ class Rejected(msgspec.Struct, frozen=True):
 
 
 class Dropped(msgspec.Struct, frozen=True, array_like=True):
-    """Records that a source or transform left out of a batch.
+    """A count of rows that a source or a transform has left out of a batch for one reason.
 
     Attributes:
-        reason: A short phrase that is always the same, such as "no value in 'day'".
-        count: How many records.
-        example: A value that shows why.
-        expected: The task asked for this, for example with its range. A run that has unexpected drops and no records
-            fails with the reason, and is not published.
+        reason: A short phrase, such as `"no value in 'day'"`. Counts with the same phrase are added up.
+        count: The number of rows.
+        example: A value that shows why they were left out.
+        expected: Whether the task has asked for this, for example with its range. A run that has no rows, but
+            unexpected drops, fails with the reason and is not published.
 
     """
 
@@ -69,9 +88,18 @@ class Dropped(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Columns(Sequence[Record]):
-    """Records that are held as an Arrow `table`. They become dicts with values in Python form only if they are read.
+    """The rows of a batch as an Apache Arrow table, which avoids creating a dict for each row.
 
-    A column may be a string in Arrow although the schema of its batch gives it another type. It then holds JSON forms.
+    It is also a sequence of dicts with values in their Python form. These dicts are created when one is first read. A
+    column may hold strings although the schema of its batch gives it another type. The strings are then the JSON forms
+    of its values.
+
+    Args:
+        table: The rows, as a `pyarrow.Table`.
+
+    Attributes:
+        table (pyarrow.Table): The table that was given.
+
     """
 
     __slots__ = ("_records", "table")
@@ -98,13 +126,32 @@ class Columns(Sequence[Record]):
         return self._records[index]
 
     def list_values(self, name: str) -> list[Any]:
-        """Return the values of one field in their Python form."""
+        """Convert one column to a list.
+
+        Args:
+            name: The name of the column.
+
+        Returns:
+            One value for each row, in its Python form.
+
+        Raises:
+            KeyError: The table has no such column.
+
+        """
         from collect_node._plugin.arrow import list_python_values
 
         return list_python_values(self.table[name])
 
     def to_json_records(self, limit: int | None = None) -> list[Record]:
-        """Return the first `limit` records, or all, with their values in JSON form."""
+        """Convert the rows to dicts with values in their JSON form.
+
+        Args:
+            limit: The most rows to convert, counted from the first. By default all are converted.
+
+        Returns:
+            One new dict for each row.
+
+        """
         from collect_node._plugin.arrow import list_json_values
 
         return self._zip_values([list_json_values(column) for column in self.table.slice(0, limit).columns])[:limit]
@@ -163,25 +210,24 @@ class EncodedRows(Sequence[Record]):
 
 
 class Batch(msgspec.Struct):
-    """The records of the source positions `(start, end]`: `Batch("", [{"id": 1}, {"id": 2}], None, 2)`.
+    """Consecutive rows of a source, together with the positions before and after them.
 
     Attributes:
-        stream: The table, collection or queue that they come from; "" if the source has only one.
-        records: A list, or `Columns`. May be empty; the batch still moves the position.
-        start: The `end` of the previous batch. For the first batch, `CollectContext.resume`.
-        end: The position after the last record.
-        bytes: The approximate size in the source. The node commits after 64 MB at the latest.
-        rejected: Records that could not be read.
-        dropped: Records that were left out.
-        max_cursor: The highest value of the incremental field, if the records have it in a form that `ordering` cannot
-            compare.
-        schema: The types and the key, as far as the source knows them. A batch with a schema, no records and
-            `end == start` announces an empty stream, so that sinks create or empty its table.
-        change: Set by a source that `captures_changes`.
-        removes: Only for a sink that `removes_rows`. The records have only the key, and their rows must go. The batch
-            ends where it starts.
-        is_only_version: With `removes`: this run writes no row with one of these keys.
-        origins: Only between the node and a transform that `tracks_origins`; see there.
+        stream: The name of the table, collection or queue that the rows come from. It is empty if the source has only
+            one.
+        records: A list of dicts, or `Columns`. It may be empty, and the batch then only moves the position.
+        start: The `end` of the previous batch. For the first batch it is `CollectContext.resume`.
+        end: The position after the last row. It must differ from `start` if the batch has rows.
+        bytes: The approximate size of the rows in the source, in bytes. The node commits after 64 MB at the latest.
+        rejected: The rows that could not be read, and become dead letters.
+        dropped: The counts of the rows that were left out.
+        max_cursor: The highest value of the cursor field in the batch. Set it only if the rows have that field in a
+            form that `to_sort_key` cannot compare.
+        schema: The types and the primary key, as far as the source knows them. Sinks upsert by this key, unless the
+            source overrides `describe_stream` or the task file gives a `key`. A batch with a schema, no rows and
+            `end == start` announces an empty table, so that sinks create it or empty it.
+        origins: For each row, the index of the input row from which a transform has made it. Only a transform with
+            `tracks_origins`, or its `apply_to_keys`, deals with it.
 
     """
 
@@ -195,9 +241,13 @@ class Batch(msgspec.Struct):
     max_cursor: Any = None
     schema: Schema = Schema()
     change: ChangeStep | None = None
+    """Internal. Set by a source that `captures_changes`."""
     origins: Sequence[int] | None = None
     removes: bool = False
+    """Internal. Only for a sink that `removes_rows`. The records have only the key, and their rows must go. The batch
+    ends where it starts."""
     is_only_version: bool = False
+    """Internal. With `removes`: this run writes no row with one of these keys."""
 
 
 def is_reload_record(batch: Batch) -> bool:
@@ -245,9 +295,17 @@ class TransformNames(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):
-    """The range `[from_, to)` of a field. Bounds are RFC 3339 instants in UTC, numbers or strings.
+    """The values of one field that a task in the mode `"range"` collects.
 
-    `step` is the size of one shard, as for `ordering.split_range`.
+    The bounds are RFC 3339 timestamps in UTC, numbers or strings.
+
+    Attributes:
+        field: The name of the field.
+        from_: The lower bound, which is included.
+        to: The upper bound, which is not included.
+        step: The size of one shard, or `None` if the task leaves that open. For numbers it is a number. For timestamps
+            it is a duration such as `"2h"`, or a calendar unit such as `"month"`.
+
     """
 
     field: str
@@ -257,15 +315,14 @@ class Range(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Since(msgspec.Struct, frozen=True):
-    """The lower bound of an incremental run.
+    """The cursor of an incremental run, which says where the previous run has ended.
 
     Attributes:
-        field: The cursor field; "" for a source that `resumes_last_run`.
-        value: Collect the records above this value; None: all. If `field` is "", the position where the last run ended.
-        inclusive: Also collect the records that equal `value`.
-        keyed: Every sink recognises records by a key, so collecting a record again does no harm.
-        lag: Set unless `keyed`: also collect the records up to this far below `value` that no run has collected yet.
-        has_lag: The task sets `incremental.lag`. If `keyed`, the node has already moved `value` back by it.
+        field: The name of the cursor field. It is empty if the source has `resumes_last_run`.
+        value: Collect the rows whose field is above this value, or all rows if it is `None`. If `field` is empty, this
+            is the position at which the last run ended.
+        inclusive: Whether the rows that equal `value` must be collected too.
+        keyed: Whether every sink recognises rows by a key, so that collecting a row again does no harm.
 
     """
 
@@ -273,26 +330,28 @@ class Since(msgspec.Struct, frozen=True):
     value: Any = None
     inclusive: bool = False
     keyed: bool = False
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
     lag: float = 0
+    """Internal. Set unless `keyed`: also collect the records up to this far below `value` that no run has collected
+    yet."""
     has_lag: bool = False
+    """Internal. The task sets `incremental.lag`. If `keyed`, the node has already moved `value` back by it."""
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """One shard of a run, as `Source.plan` returns it.
+    """One shard in the plan of a run: a part of the source that one node reads, in parallel with the other parts.
+
+    The plan is stored as JSON, so `collect` may get a list where `plan` has put a tuple into a position.
 
     Attributes:
-        key: Unique within the run. 1 to 64 characters of `A-Za-z0-9._-`.
-        start: The position at which the shard begins. None: the beginning of the source.
-        end: The position at which it ends. None: the end of the source.
-        affinity: Shards with the same value run best on one node, for example all shards that read one host.
-        weight: The amount of work, relative to the other shards.
-        covers: The part `[from, to)` of the requested range that the shard collects.
-        snapshot: A JSON value that names the snapshot which the shard reads. See `InternalContext.is_run_reading`.
-        pinned: The shard runs in the process that made the plan, while that process keeps asking `is_run_reading`.
-        restarts: The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
-            starts it again. Its streams are therefore published as late as possible.
-        columns: A digest of the columns that the plan has seen, for a source that checks them in each shard.
-        has_new_columns: Set by the node: a plan has found new columns in the source, and has warned if it had to.
+        key: The name of the shard, which is unique within its plan. It has 1 to 64 characters out of `A-Za-z0-9._-`.
+        start: A JSON value that tells `collect` where the shard begins. `None` stands for the beginning of the source.
+        end: A JSON value that tells `collect` where the shard ends. `None` stands for the end of the source.
+        affinity: Shards with the same value preferably run on one node, for example all shards that read from one host.
+        weight: The amount of work, relative to the other shards. It must be above 0.
+        covers: In the mode `"range"`, the part of the range that the shard collects, as a pair of an included lower
+            bound and an excluded upper bound.
 
     """
 
@@ -302,36 +361,44 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     affinity: str | None = None
     weight: float = 1.0
     covers: tuple[Any, Any] | None = None
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
     snapshot: Any = None
+    """Internal. A JSON value that names the snapshot which the shard reads. See `InternalContext.is_run_reading`."""
     pinned: bool = False
+    """Internal. The shard runs in the process that made the plan, while that process keeps asking `is_run_reading`."""
     restarts: bool = False
+    """Internal. The shard may raise `Permanent` with the code "snapshot-lost". The node then discards the run and
+    starts it again. Its streams are therefore published as late as possible."""
     columns: str = ""
+    """Internal. A digest of the columns that the plan has seen, for a source that checks them in each shard."""
     has_new_columns: bool = False
+    """Internal. Set by the node: a plan has found new columns in the source, and has warned if it had to."""
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run asks its source for. `task` and `run` are ids.
+    """What a run asks of its source. Both `Source.plan` and `Source.collect` get it.
 
     Attributes:
-        mode: "full", "range" or "incremental".
-        range: Set in mode "range".
-        ranges: The parts of `range` that are still missing. Plan shards only for these.
-        since: Set in mode "incremental".
-        hints: "shards": the desired number of shards. "record_bytes": the mean record size in past runs.
-            "shard_bytes": if it is set and not 0, plan fewer shards rather than ones with less data than this.
-            "full_streams": set for the plan of a run: how many streams it copies in full; 1 if it has only one.
+        task: The id of the task.
+        run: The id of the run.
+        mode: `"full"`, `"incremental"` or `"range"`.
+        range: The whole range of the task, in the mode `"range"`.
+        ranges: The parts of `range` that are still missing, as pairs of bounds. Plan shards only for these.
+        since: The cursor, in the mode `"incremental"`.
+        hints: Advice for the plan, of which any key may be missing. `"shards"` is the desired number of shards, and
+            `"record_bytes"` is the mean size of a row in earlier runs. If `"shard_bytes"` is not 0, plan fewer shards
+            rather than shards with less than this many bytes.
         source_state: The latest value of each key that published runs have set in `Source.source_state`. If it is not
-            empty, an empty `ranges` means that no part is missing.
-        replaced_positions: Set for the plan of a run without `source_state`: shard key -> final position in the last
-            published run. That run may have had other options. Empty if it was pruned; None if nothing was published
-            since the task last started over. An incremental task, or one with streams, has it only after an edit.
-        schema: Set for the shards of a run: what its plan has left in `Source.schema`.
-        stream: The one to plan or collect, if the source `has_streams`. Empty: all of them, as a single stream.
-        needs_schema: False if no sink stores types, so that the plan need not infer any.
-        generation: Increases whenever the task starts over.
-        needs_order: A sink upserts, so the last record of a key stays. Shards run side by side, so a source whose
-            records may repeat a key must put them into one shard, from old to new.
-        all_sinks_upsert: If true, a record that is collected again does not become a duplicate.
+            empty, an empty `ranges` means that no part of the range is missing.
+        schema: In `collect`, the types that the plan has left in `Source.schema`.
+        stream: The table to plan or to collect, if `Source.has_streams` is true. If it is empty, treat all rows as one
+            table.
+        needs_order: Whether a sink upserts, so that the last row of each key stays. Shards run in parallel, so rows
+            that may have the same key must then be in one shard, ordered from old to new.
+        all_sinks_upsert: Whether every sink upserts, so that a row which is collected again does not become a
+            duplicate.
+        generation: A number that increases whenever the task starts over, as in a full refresh.
 
     """
 
@@ -344,30 +411,34 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     hints: Mapping[str, Any] = {}
     source_state: Mapping[str, Any] = {}
     replaced_positions: Mapping[str, Any] | None = None
+    """Internal. Set for the plan of a run without `source_state`: shard key -> final position in the last published
+    run. That run may have had other options. Empty if it was pruned; None if nothing was published since the task last
+    started over. An incremental task, or one with streams, has it only after an edit."""
     schema: Schema = Schema()
     stream: str = ""
     needs_schema: bool = True
+    """Internal. False if no sink stores types, so that the plan need not infer any."""
     needs_order: bool = False
     all_sinks_upsert: bool = False
     generation: int = 0
 
 
 class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The `shard` to collect, and the `request` of its run.
+    """The argument of `Source.collect`, which says what to read and where to resume.
 
     Attributes:
-        resume: The position to continue after. None: start at the beginning of the shard.
-        token: The fencing token of the shard's lease.
-        batch_records: End a batch at about this many records.
-        batch_bytes: End it earlier if it reaches about this many bytes.
-        accepts_structs: The records are only encoded, so each may be a `msgspec.Struct` instead of a dict.
-        accepts_columns: All transforms and sinks are `typed`, so records may be `Columns`, and values in Python form
-            need no conversion. Otherwise JSON forms are cheapest.
-        accepts_encoding: Nothing transforms the records, and all sinks take `EncodedRows` with this encoding.
-        changes: For a source that `captures_changes`.
-        interrupted: A sink has records of the shard from an earlier reading. That can be so even without `resume`.
-        is_preview: The records are only shown, as by `collect try`, so the source should store nothing.
-        is_sample: The task has a `limit`, so the node may stop reading after any batch.
+        request: What the whole run asks for.
+        shard: The shard to read, as `Source.plan` has returned it.
+        resume: The position after which to continue. `None` means the beginning of the shard.
+        token: The fencing token of this attempt at the shard. Of two tokens, the larger tuple is the newer one.
+        batch_records: The number of rows at which a batch should end.
+        batch_bytes: The size in bytes at which a batch should end, even if it has fewer rows.
+        accepts_columns: Whether all transforms and sinks are `typed`. The source may then yield `Columns`, and values
+            in their Python form need no conversion. Otherwise values in their JSON form are the cheapest.
+        interrupted: Whether a sink already has rows of this shard from an earlier attempt. That is possible even if
+            `resume` is `None`.
+        is_preview: Whether the rows are only shown, as in `collect try`. The source should then store nothing.
+        is_sample: Whether the task has a `limit`, so that the node may stop reading after any batch.
 
     """
 
@@ -378,23 +449,26 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     batch_records: int = 2000
     batch_bytes: int = 1 << 20
     accepts_structs: bool = False
+    """Internal. The records are only encoded, so each may be a `msgspec.Struct` instead of a dict."""
     accepts_columns: bool = False
     accepts_encoding: str = ""
+    """Internal. Nothing transforms the records, and all sinks take `EncodedRows` with this encoding."""
     changes: ChangeContext = ChangeContext()
+    """Internal. For a source that `captures_changes`."""
     interrupted: bool = False
     is_preview: bool = False
     is_sample: bool = False
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """How far a sink has stored a shard. `Sink.commit` stores it, and `Sink.open` returns it.
+    """The progress of one shard in a sink. `Sink.commit` stores it, and `Sink.open` returns it.
 
     Attributes:
-        position: The end of the last committed batch. None: nothing is committed.
-        committed_records: How many records of the shard the sink holds; None if it does not count them. Only `open`
-            sets it. It keeps the task's counts exact when another node takes over the shard.
-        max_cursor: The highest value of the incremental field so far, as a JSON value. If the sink stores it, the
-            task's cursor stays exact when another node takes over the shard.
+        position: The end of the last committed batch, or `None` if nothing is committed.
+        committed_records: The number of the shard's rows that the sink holds, or `None` if it does not count them. The
+            sink sets it in `open`, which keeps the task's counts exact when another node takes over the shard.
+        max_cursor: The highest value of the cursor field so far, as a JSON value. If the sink stores it, the task's
+            cursor stays exact when another node takes over the shard.
 
     """
 
@@ -404,25 +478,26 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 
 class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The shard whose records a sink takes. `task` and `run` are ids, and `shard` is the key of the shard.
+    """The argument of `Sink.open`, which says whose rows the sink receives and how to write them.
 
     Attributes:
-        token: The fencing token of the shard's lease.
-        stream: The `stream` that the task file gives the source, if any.
-        generation: Rises when a changed task starts over. Its first complete run then replaces the published result.
-        key: The fields that identify a record; empty if there are none.
-        mode: "append", "upsert" or "replace".
-        resume: The position that the shard has last reported to the mesh. It may be behind the sink's own.
-        replaces: When the run is published, it will replace the earlier runs.
-        consumed: Another program removes records once they are visible, so their absence is not a loss.
-        mixes_streams: Several streams share this destination, so the constraints of their schemas do not hold there.
-        version_field: Set when dead letters are replayed: the cursor field. An upsert should refuse a record if the
-            stored one has a higher value there.
-        changes: The source `captures_changes`. Its run may never end, so records should become visible at each commit.
-            In mode "upsert", each batch has its own key.
-        reports_deletes: The source `compares_runs`, so a record whose `_change` is "delete" stands for a row that is
-            gone. From any other source, that field is an ordinary column.
-        cursor_field: Set if the node asks a built-in sink for its newest rows: the field that orders them.
+        task: The id of the task.
+        run: The id of the run.
+        shard: The key of the shard, which is unique within the run.
+        token: The fencing token of this attempt at the shard. Of two tokens, the larger tuple is the newer one.
+        stream: The option `stream` of the task's source, or an empty string.
+        generation: A number that increases whenever the task starts over, as in a full refresh. The first complete run
+            of a new generation replaces the published rows.
+        key: The names of the fields that identify a row. It is empty if there are none.
+        mode: The write mode, which is `"append"`, `"upsert"` or `"replace"`.
+        resume: The position that the shard has last reported to the mesh. It may be behind the position in the sink.
+        replaces: Whether the run will replace the earlier runs when it is published.
+        mixes_streams: Whether several tables share this destination, so that the constraints of their schemas do not
+            hold there.
+        version_field: The name of the cursor field while dead letters are replayed, and otherwise empty. An upsert
+            should then refuse a row if the stored row has a higher value in this field.
+        changes: Whether the rows come from change data capture. Such a run may never end, so its rows should become
+            visible at each commit. In the mode `"upsert"`, the schema of each batch has its own key.
 
     """
 
@@ -437,11 +512,15 @@ class SinkContext(msgspec.Struct, frozen=True, kw_only=True):
     resume: Position = None
     replaces: bool = False
     consumed: bool = False
+    """Internal. Another program removes records once they are visible, so their absence is not a loss."""
     mixes_streams: bool = False
     version_field: str = ""
     changes: bool = False
     reports_deletes: bool = False
+    """Internal. The source `compares_runs`, so a record whose `_change` is "delete" stands for a row that is gone. From
+    any other source, that field is an ordinary column."""
     cursor_field: str = ""
+    """Internal. Set if the node asks a built-in sink for its newest rows: the field that orders them."""
 
 
 class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
@@ -474,14 +553,19 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
-    """A run to publish. The attributes that are not listed are those of `SinkContext`.
+    """The argument of `Sink.publish`, which describes the run whose rows become visible.
 
     Attributes:
-        shards: The keys of its finished shards.
-        records: How many records these have.
-        complete: False if other shards are still missing. The run may then be published again with more shards.
-        key: The fields that identify a record, if the sink upserts.
-        bookmark: Only for a sink that `keeps_bookmarks`; see `bookmarks.advance_bookmarks`.
+        task: The id of the task.
+        run: The id of the run.
+        generation: A number that increases whenever the task starts over. The first complete run of a new generation
+            replaces the published rows.
+        shards: The keys of the finished shards. A shard without rows may never have been opened.
+        records: The number of rows in these shards.
+        complete: False if other shards are still missing. The run may then be published again, with more shards.
+        replaces: Whether the run replaces the rows of earlier runs.
+        token: The fencing token of this publication. Of two tokens, the larger tuple is the newer one.
+        key: The names of the fields that identify a row, if the sink upserts.
 
     """
 
@@ -494,20 +578,23 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     replaces: bool = False
     token: Token = (0, "", 0)
     key: Sequence[str] = ()
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
     bookmark: Bookmark | None = None
+    """Internal. Only for a sink that `keeps_bookmarks`; see `bookmarks.advance_bookmarks`."""
 
 
 class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """What a sink remembers of a task.
+    """What a sink remembers of one task, as `Verifiable.read_history` returns it.
 
     Attributes:
-        identity: The text of the last `write_identity`.
+        identity: The text that `Verifiable.write_identity` has last stored, or an empty string.
         generation: The generation of the newest published run.
-        run: The id of that run; "" if there is none.
-        others: The identities of some other tasks that write into the destination, by task id. The node decides from
-            them whether the task may join. Empty if the destination is missing, or the task has an identity there.
-        bookmarks: If the sink `keeps_bookmarks`, the text that it has stored with that run.
-        time_zone: The zone of the sink's server, if it has one other than UTC.
+        run: The id of the newest published run, or an empty string if there is none.
+        others: The identities of some other tasks that write to the same destination, by task id. The node decides from
+            them whether this task may join. Leave it empty if the destination is missing, or if this task already has
+            an identity there.
+        time_zone: The time zone of the sink's server. It is empty if the server has none, or uses UTC.
 
     """
 
@@ -515,20 +602,23 @@ class SinkHistory(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     run: str = ""
     bookmarks: str = ""
+    """Internal. If the sink `keeps_bookmarks`, the text that it has stored with that run."""
     others: dict[str, str] = {}
     time_zone: str = ""
 
 
 class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
-    """What a destination holds before a task writes to it.
+    """What a destination holds before a task writes to it, as `Verifiable.read_content` returns it.
 
     Attributes:
-        history: What the sink remembers of the task. The run is that of another task if the task would continue it.
-        has_records: The destination is not empty.
-        is_foreign: The destination belongs to another task, or has records that the task has not written.
-        is_foreign_by_stream: `is_foreign` for each table that it has written, if the sink `RoutesChanges`.
-        warning: Describes other data at the destination that will stay there.
-        records: How many it has, if the sink knows that without counting.
+        history: What the sink remembers of the task. It names the run of another task if this task would continue that
+            one.
+        has_records: Whether the destination has any rows.
+        is_foreign: Whether the destination belongs to another task, or has rows that this task has not written.
+        is_foreign_by_stream: In a sink that inherits `RoutesChanges`, the value of `is_foreign` for each table that it
+            has written, by name.
+        warning: A text for the user about other data in the destination that will stay there.
+        records: The number of rows in the destination, if the sink knows it without counting.
 
     """
 
@@ -541,10 +631,11 @@ class SinkContent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
-    """One table, collection or queue that a source offers, as `Source.discover` returns it.
+    """One table, collection or queue that a source offers.
 
     Attributes:
-        records: About how many there are; None if the source does not know.
+        name: Its name, as in `Batch.stream`.
+        records: The approximate number of its rows, or `None` if the source does not know it.
         schema: Its types and its primary key, as far as the source knows them.
 
     """
@@ -569,14 +660,17 @@ class SelectorMatches(msgspec.Struct):
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):
-    """Selects the records of `task` that a sink must delete, by their `field`: a person's records, or expired ones.
+    """A request to delete rows from a sink, either those of one person or those that have expired.
 
     Attributes:
-        values: Select the records with one of these values, compared as exact text: "7" finds 7, but not "007".
-        before: Instead, select the records with an earlier time than this one, which is RFC 3339 in UTC.
-        plan: Only count the records.
-        counted_positions: See `Source`.
-        spares_shared: Delete nothing and raise Permanent, if another task has written to the destination too.
+        task: The id of the task that has written the rows.
+        field: The name of the field by which rows are selected.
+        values: Selects the rows that have one of these values. They are compared as exact text, so `"7"` finds the
+            number 7, but not `"007"`.
+        before: If it is not empty, it selects the rows with an earlier time instead. It is an RFC 3339 timestamp in
+            UTC.
+        plan: If true, only count the rows, and delete nothing.
+        spares_shared: If true, delete nothing and raise `Permanent` if another task has written to the destination too.
 
     """
 
@@ -586,10 +680,19 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
     before: str = ""
     plan: bool = False
     counted_positions: bool = False
+    """Internal. The value of `Source.counted_positions` in the source of the task."""
     spares_shared: bool = False
 
     def matches_value(self, value: Any) -> bool:
-        """Check whether a record with this value in `field` must be erased."""
+        """Check whether a row must be erased.
+
+        Args:
+            value: The value that the row has in `field`.
+
+        Returns:
+            True if it is one of `values`, or a time earlier than `before`.
+
+        """
         if isinstance(value, dt.date):
             value = value.isoformat()
         if not self.before:
@@ -600,11 +703,23 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
         return key is not None and bound is not None and key[0] == ordering.INSTANT and key < bound
 
     def occurs_in_checkpoint(self, position: Any, cursor: Any = None) -> bool:
-        """Check whether a value is part of a position, such as the key at which a shard ends, or of a cursor."""
+        """Check whether a stored checkpoint contains one of `values`, for example as the key at which a shard ends.
+
+        Args:
+            position: The position of the checkpoint.
+            cursor: Its `max_cursor`.
+
+        Returns:
+            True if one of them contains such a value. `Erasable.find_remains` should then name the place.
+
+        """
         return self.occurs_in(position, numbers=not self.counted_positions) or self.occurs_in(cursor)
 
     def occurs_in(self, data: Any, *, numbers: bool = True) -> bool:
-        """Check whether a value occurs in JSON data: as a text, a whole word of one or, with `numbers`, a number."""
+        """Internal. Check whether a value occurs in JSON data: as a text or a whole word of one.
+
+        With `numbers`, it may also occur as a number.
+        """
         if isinstance(data, dict | list | tuple):
             parts = [*data, *data.values()] if isinstance(data, dict) else data
             return any(self.occurs_in(part, numbers=numbers) for part in parts)
@@ -625,7 +740,10 @@ class Erasure(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def cutoff_day(self) -> str:
-        """A date for stores that compare times as text. Any text below it is earlier than `before`, in any zone."""
+        """Internal. A date for stores that compare times as text.
+
+        Any text below it is earlier than `before`, in any zone.
+        """
         return str(dt.date.fromisoformat(self.before[:10]) - dt.timedelta(days=1))
 
 

@@ -11,19 +11,31 @@ from collect_node._plugin.remedies import Remedy, RemedyPart, Rerun, format_reme
 
 
 class CollectError(Exception):
-    """Base class of the errors that plugins raise on purpose. The user sees the message, and then the remedy.
+    """The base class of the errors that a plugin raises on purpose. Raise one of its subclasses.
+
+    The user sees the message, and then the remedy. Any other exception is shown as a fault of the plugin.
 
     Args:
         message: What has failed.
-        code: A short, stable word to filter errors by.
-        remedy: What the user can do about it: a text, or the values of the module `remedies`.
-        fault: The `column` and the `cause`, if they are known. Unlike the message, they may leave a site.
+        code: A short, stable word by which errors can be filtered. Each subclass has its own default.
+        remedy: What the user can do about it. It is a text, a `SetOption`, `PluginContext.refresh`, or a tuple of
+            these, which are joined without spaces: `("to load it again, ", context.refresh)`.
+        fault: Internal. The `column` and the `cause`, if they are known. Unlike the message, they may leave a site.
+
+    Attributes:
+        message (str): What has failed, without the remedy.
+        code (str): The short word for the kind of error.
+        remedy (str): The remedy as a text, which may be empty.
 
     """
 
     code = "error"
+
+    # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
     remedy_parts: tuple[RemedyPart, ...] = ()
+    """Internal. The remedy as values, before it is worded."""
     fault = NO_FAULT
+    """Internal. The parts of the error that programs act on."""
 
     def __init__(self, message: str, *, code: str | None = None, remedy: Remedy = "", fault: Fault = NO_FAULT) -> None:
         self.message = message
@@ -35,22 +47,27 @@ class CollectError(Exception):
         super().__init__(f"{message}{separator}{self.remedy}" if self.remedy else message)
 
     def to_fault(self) -> Fault:
-        """Return the error as a value. One that was raised on another node has its remedies in its `fault`."""
+        """Internal. Return the error as a value. One from another node has its remedies in its `fault`."""
         remedies = tuple(part.name for part in self.remedy_parts if not isinstance(part, str))
         return replace(self.fault, code=self.code, remedies=remedies or self.fault.remedies)
 
 
 class Retryable(CollectError):
-    """A temporary failure. The shard is retried as the task's retry policy says.
+    """A temporary failure, after which the shard is retried according to the task's `[retry]` table.
+
+    The mesh prefers another host for the retry if the cause may lie with this one. To say so, use the code
+    `"unreachable"`, `"connection"`, `"network"` or `"timeout"`, and do not set `give_up_after`. Without a code, the
+    node decides by the message and by the exceptions that caused the error, such as a `ConnectionError`, a
+    `TimeoutError` or an `ImportError`.
 
     Args:
         message: What has failed.
-        after: Seconds to wait before the next attempt, instead of the delay of the policy.
-        give_up_after: For a source that works, but asks the caller to come back later. The shard is then retried until
-            it has made no progress for this many seconds, however many attempts that takes.
-        remedy: What the user can do if it lasts.
-        code: A short, stable word to filter errors by. After "unreachable", another host is tried.
-        fault: As for `CollectError`.
+        after: The seconds to wait before the next attempt, in place of the delay of the retry policy.
+        give_up_after: For a system that works, but asks you to come back later. The shard is then retried until it has
+            made no progress for this many seconds, however many attempts that takes.
+        code: A short, stable word by which errors can be filtered. The default is `"retryable"`.
+        remedy: What the user can do if the problem lasts, in one of the forms that `CollectError` takes.
+        fault: Internal. As for `CollectError`.
 
     """
 
@@ -72,23 +89,32 @@ class Retryable(CollectError):
 
 
 class Permanent(CollectError):
-    """A failure that a person must fix; the `remedy` should say how. The shard fails and is not retried."""
+    """A failure that a person must fix, such as a wrong password. The shard fails, and is not retried.
+
+    It takes the arguments of `CollectError`. Use `remedy` to say how to fix the problem.
+
+    There is one exception: the mesh tries another host if the cause may lie with this one. Use the code
+    `"not-admitted"` if the server refuses the address of this host, whatever the password is. Without a code, the node
+    decides by the message and by the exceptions that caused the error, such as a `ConnectionError` or an `ImportError`.
+    With a code of your own, such as `"credentials"`, no other host is tried.
+    """
 
     code = "permanent"
 
 
 class TableError(Permanent):
-    """A fault of one table. In a change stream that table stops and is loaded again later, while the others continue.
+    """A failure that concerns only one table, so that change data capture can continue with the others.
 
-    Sources, transforms and sinks may raise it from any method. Whatever was not committed is then read again without
-    the table. The message should name the column, the cause and the remedy. Anywhere else it is a `Permanent`.
+    A source, a transform or a sink may raise it from any method. The table is stopped, and is loaded again later.
+    Whatever was not committed is read again without it. Outside of change data capture, it acts as a `Permanent`.
 
     Args:
         table: The name of the table in the source, as in `Batch.stream`.
-        message: What has failed.
-        code: A short, stable word to filter errors by.
-        remedy: What the user can do about it. If that is a full refresh, a table that has a copy waits for it.
-        fault: As for `CollectError`.
+        message: What has failed. Name the column and the cause.
+        code: A short, stable word by which errors can be filtered. The default is `"table"`.
+        remedy: What the user can do about it. If that is `PluginContext.refresh`, a table that already has a copy waits
+            for the full refresh.
+        fault: Internal. As for `CollectError`.
 
     """
 
@@ -102,11 +128,11 @@ class TableError(Permanent):
 
     @classmethod
     def from_error(cls, table: str, error: CollectError) -> "TableError":
-        """Blame a table for another error."""
+        """Internal. Blame a table for another error."""
         return cls(table, error.message, code=error.code, remedy=error.remedy_parts, fault=error.fault)
 
     def narrow(self, *, at_site: bool = False) -> "TableError":
-        """Return the error as it is shown beside its stopped table: a full refresh need load only that one."""
+        """Internal. Return the error as it is shown beside its stopped table, which alone needs a full refresh."""
         remedy = tuple(
             part.narrow(self.table, at_site=at_site) if isinstance(part, Rerun) else part for part in self.remedy_parts
         )
@@ -132,7 +158,18 @@ _NO_BLAME = contextlib.nullcontext()
 
 
 def blame_table(table: str) -> contextlib.AbstractContextManager[None]:
-    """Turn a `Permanent` of the block into a `TableError`, unless it has one of the `SHARED_CODES` or `table` is ""."""
+    """Turn each `Permanent` that a `with` block raises into a `TableError`.
+
+    An error stays as it is if its code concerns the connection or the whole task, as `"credentials"`, `"network"`,
+    `"tls"`, `"timeout"`, `"quota"` and `"disk-full"` do.
+
+    Args:
+        table: The name of the table that the block reads or writes. If it is empty, no error is changed.
+
+    Returns:
+        The context manager for the block.
+
+    """
     return _convert_to_table_error(table) if table else _NO_BLAME
 
 
@@ -163,7 +200,14 @@ class DestinationNames:
 
 
 class RecordError(CollectError):
-    """A transform or sink refuses one record. The record becomes a dead letter and the shard continues."""
+    """Refuses one row in a transform or a sink. The row becomes a dead letter, and the shard continues.
+
+    Args:
+        record: The row. Pass the very dict that is in the batch, because the node recognises it by its identity.
+        reason: What is wrong with the row, for the user.
+        code: A short, stable word by which dead letters can be filtered. The default is `"record"`.
+
+    """
 
     code = "record"
 
@@ -174,10 +218,15 @@ class RecordError(CollectError):
 
 
 class RecordsRefused(CollectError):
-    """A sink refuses several records, for example because they break a constraint. They become dead letters.
+    """Refuses several rows in a sink, for example because they break a constraint. They become dead letters.
 
-    From `write`: the sink has accepted no record of the batch, and gets the others again. From `commit`, which needs
-    `refuses_at_commit`: nothing was stored, the sink has kept the other records, and the commit is repeated.
+    If `write` raises it, the sink must have accepted no row of the batch, and gets the other rows again. If `commit`
+    raises it, which needs `Sink.refuses_at_commit`, the sink must have stored nothing and kept the other rows. The
+    commit is then repeated.
+
+    Args:
+        errors: One error for each refused row. There must be at least one.
+
     """
 
     code = "record"
@@ -188,7 +237,14 @@ class RecordsRefused(CollectError):
 
 
 class PositionMoved(CollectError):
-    """The sink is not at the position that the commit expected. Nothing was stored. `position`: the sink's position."""
+    """Tells the node that a commit has stored nothing, because another node has moved the position of the shard.
+
+    The node opens the sink again, and continues from the stored position.
+
+    Args:
+        position: The position that the sink has stored for the shard.
+
+    """
 
     code = "position-moved"
 
@@ -198,9 +254,10 @@ class PositionMoved(CollectError):
 
 
 class WriterFenced(PositionMoved):
-    """`PositionMoved` in a system where each new writer of a shard shuts out the previous one.
+    """A `PositionMoved` for a system in which each new writer of a shard shuts out the previous one.
 
-    The node then ends the attempt instead of opening the sink again, so that only the holder of the lease continues.
+    The node then ends the attempt instead of opening the sink again, so that the two writers do not keep shutting each
+    other out.
     """
 
 

@@ -250,28 +250,39 @@ def _keep_floats(_: Field, target: Type, value: Any) -> Any:
 
 
 class SchemaEvolution:
-    """The columns of one destination, as the batches so far need them.
+    """Works out which columns a table needs for the batches so far, and converts their values to these columns.
+
+    A sink with typed columns passes every batch through `convert_batch`. If `schema` then differs from the stored
+    columns, it creates or alters its table. This class does no I/O itself, and follows the same rules as the built-in
+    sinks.
 
     Args:
-        context: The sink's context, through which changes are reported.
-        stored: The columns that the destination has. Empty if it is new, or if the task starts over.
-        choose_field: Returns the column that the sink would create for a field, such as json for a list. Its type must
-            be what the sink later reports in `stored`.
-        on_special: Gets a column, the type of a special value (see `values`) and that value. Returns what to store, or
-            raises ValueError. A null is counted as a changed value. Default: only floats are stored.
-        overrides: The types that the task names for new columns. These columns are never widened.
-        fixed: The stored columns that must not be changed, because the sink did not create them.
-        key: The fields that identify a record. Two of their values never become one unreported.
-        fold_case: Returns the same text for all names that mean the same column.
-        is_verbatim: Gets a column, the field that the batch declares for it, and its values. Returns whether the sink
-            checks and converts these values itself.
-        replaced: The columns of the rows that this run replaces. Adding one of them again is not reported, and a text
-            column among them does not become a time.
-        zones: Those in which times gain or lose their zone. None: the sink leaves that to UTC, without a word.
-        is_guessed: Tells by its name whether a column may become text for the sake of a value, because it has its
-            type only from the first few records of a batch of tasks.
-        needs_text: Gets a column, the field that the batch declares for it, and its values. Returns whether the column
-            must become text even if these values fit. It is only asked if the column is guessed.
+        context: The context of the sink, through which changed columns and changed values are reported.
+        stored: The columns that the table has. Pass an empty schema if the table is new, or if the task starts over.
+        choose_field: A function that returns the column which the sink would create for a field, such as one of the
+            type `json` for a list. The sink must later report the same type in `stored`. By default each field keeps
+            its type.
+        on_special: Internal. Gets a column, the type of a special value (see `values`) and that value. Returns what to
+            store, or raises ValueError. A null is counted as a changed value. Default: only floats are stored.
+        overrides: The types that the user has chosen for new columns, by name. These columns are never widened.
+        fixed: The names of the stored columns that must not be changed, because the sink did not create them.
+        key: The names of the fields that identify a row. A conversion never makes two of their values equal without
+            reporting it.
+        fold_case: A function that returns the same text for all names of the same column, such as `str.lower` if the
+            system ignores case.
+        is_verbatim: Internal. Gets a column, the field that the batch declares for it, and its values. Returns whether
+            the sink checks and converts these values itself.
+        replaced: Internal. The columns of the rows that this run replaces. Adding one of them again is not reported,
+            and a text column among them does not become a time.
+        zones: Internal. Those in which times gain or lose their zone. None: the sink leaves that to UTC, without a
+            word.
+        is_guessed: Internal. Tells by its name whether a column may become text for the sake of a value, because it has
+            its type only from the first few records of a batch of tasks.
+        needs_text: Internal. Gets a column, the field that the batch declares for it, and its values. Returns whether
+            the column must become text even if these values fit. It is only asked if the column is guessed.
+
+    Attributes:
+        schema (Schema): The columns that the table needs. It stays the same object until they change.
 
     """
 
@@ -317,11 +328,22 @@ class SchemaEvolution:
             self._check_named_type(name, named)
 
     def get_column(self, name: str) -> Field:
-        """Return the column for a field of an earlier batch."""
+        """Look up the column in which a field is stored.
+
+        Args:
+            name: The name of a field of a batch that was already converted.
+
+        Returns:
+            The column, whose name may differ in case.
+
+        Raises:
+            KeyError: The table has no column for this name.
+
+        """
         return self._columns[self._fold_case(name)]
 
     def report_columns(self) -> None:
-        """Tell the user of the fields that have had neither a value nor a type so far.
+        """Internal. Tell the user of the fields that have had neither a value nor a type so far.
 
         A sink that creates no column for them calls this after each batch with records.
         """
@@ -330,10 +352,19 @@ class SchemaEvolution:
         self._context.internal.report_columns(missing, present)
 
     def cast_table(self, batch: Batch) -> "pa.Table | None":
-        """Return the `Columns` of a batch in the Arrow types of `schema`, without looking at single values.
+        """Convert a batch of `Columns` as a whole, which is much faster than `convert_batch`, and update `schema`.
 
-        Returns None if the batch has rows, or if a value needs a closer look: call `convert_batch` then. The table has
-        the fields of the batch only. It may contain any value that Arrow can hold, such as NaN. Raises Permanent.
+        Args:
+            batch: The batch that the sink has received.
+
+        Returns:
+            A `pyarrow.Table` with the fields of the batch, in the types of their columns. It may contain any value that
+            Arrow can hold, such as NaN. The result is `None` if the batch is not `Columns`, or if its values must be
+            checked one by one. Call `convert_batch` in that case.
+
+        Raises:
+            Permanent: The source has changed a type in a way that the table cannot follow.
+
         """
         if not isinstance(batch.records, Columns):
             return None
@@ -386,9 +417,9 @@ class SchemaEvolution:
         return False
 
     def match_columns(self, declared: Schema) -> dict[str, Field] | None:
-        """Return the column of each field of a batch whose values the sink will not look at. Raises Permanent.
+        """Internal. Return the column of each field of a batch whose values the sink will not look at.
 
-        Returns None if the fields alone do not fill the columns.
+        Returns None if the fields alone do not fill the columns. Raises Permanent.
         """
         fields = self._adopt_declared_fields(declared)
         return None if self._find_missing_columns(fields) else {name: self.get_column(name) for name in fields}
@@ -417,11 +448,18 @@ class SchemaEvolution:
         return arrow.cast_column(arrow.replace_with_nulls(values, null_texts), column.type)
 
     def convert_batch(self, batch: Batch) -> dict[str, list[Any]]:
-        """Return the values of each field of a batch, in the Python form of its column.
+        """Convert the values of a batch to the types of their columns, and add or widen columns in `schema` as needed.
+
+        Args:
+            batch: The batch that the sink has received.
+
+        Returns:
+            For each field by its name, a list with one value for each row, in the Python form of its column.
 
         Raises:
-            RecordsRefused: Some records do not fit. Nothing was counted; call it again without them.
-            Permanent: The source has changed a type in a way that the destination cannot follow.
+            RecordsRefused: Some rows do not fit the columns. Let it propagate, so that the node writes the batch again
+                without them.
+            Permanent: The source has changed a type in a way that the table cannot follow.
 
         """
         columns = transpose_records(batch.records)

@@ -27,7 +27,10 @@ class OutOfRange(ValueError):
 
 
 class JsonText(str):
-    """The unparsed text of a JSON value. `JsonText("null")` is JSON's null, whereas None is SQL's NULL."""
+    """A string that holds unparsed JSON, which is the Python form of a value of the type `json`.
+
+    `JsonText("null")` is the null of JSON, whereas `None` is the NULL of SQL.
+    """
 
     __slots__ = ()
 
@@ -42,6 +45,21 @@ def _encode_subclass(value: Any) -> Any:
 
 
 to_json = msgspec.json.Encoder(decimal_format="number", enc_hook=_encode_subclass).encode
+"""Encode a row or any other value as JSON, without rounding its numbers.
+
+A `Decimal` is written as a number with all its digits, and a `JsonText` as the value that it holds. A float that is NaN
+or infinite is written as null, unless you call `to_json_value` first.
+
+Args:
+    value (Any): The value, in its Python form or its JSON form.
+
+Returns:
+    (bytes): Compact JSON in UTF-8, on one line.
+
+Raises:
+    TypeError: The value contains an object that cannot be encoded.
+
+"""
 
 
 def to_text(value: Any) -> str:

@@ -71,14 +71,19 @@ class RunEntry(msgspec.Struct, Generic[Staged], omit_defaults=True):
 
 
 class TableChange(msgspec.Struct, Generic[Staged], kw_only=True):
-    """Hidden rows that become visible in one table.
+    """Staged rows for one table, which a sink passes to a `Journal`, and gets back when they must become visible.
 
     Attributes:
-        rows: In the order of their writing. Of several rows with one key, the last one stays.
-        upserts: The rows are merged by `key`. Otherwise they are appended.
-        replaces: The stored rows are deleted first. If others have written some, raise `build_foreign_rows_error`.
-        starts_over: With `replaces`: the columns that the sink has made need not be kept either.
-        may_merge: With `replaces`: if others have written rows, merge and warn instead of raising the error.
+        table: The name of the table.
+        rows: The sink's references to the staged rows, such as the names of staging tables, in the order of their
+            writing. Of several rows with the same key, the last one must stay.
+        columns: The columns of these rows.
+        key: The names of the columns that identify a row.
+        upserts: Whether the rows must be merged by `key`. Otherwise they are appended.
+        replaces: Whether the stored rows must be deleted first. If somebody else has written some of them, raise
+            `Permanent` with the code `"table-taken"` instead.
+        starts_over: With `replaces`, whether the columns that the sink has created may be dropped too.
+        may_merge: With `replaces`, whether the sink should merge the rows and warn, instead of raising that error.
 
     """
 
@@ -93,35 +98,55 @@ class TableChange(msgspec.Struct, Generic[Staged], kw_only=True):
 
 
 class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
-    """What one task has done in one destination.
+    """The state of one task in one destination, with the rules for what each commit and each publication must do.
+
+    It is for a table sink that can store one document for each task, and does no I/O itself. The sink loads the
+    journal, calls one of its methods, and stores the changed journal together with the rows that have become visible,
+    in one atomic step. If a method raises an error, the sink stores nothing. It is a `msgspec.Struct`, so
+    `msgspec.json` can encode and decode it.
+
+    The rows of a run are *staged* if they stay hidden until the run is published. That holds for the modes `"append"`
+    and `"replace"`, and for an upsert that replaces the stored rows. The type parameter, as in `Journal[str]`, is the
+    type of the sink's references to staged rows, such as the name of a staging table.
 
     Attributes:
-        identity: The text of `write_identity`.
-        opened: The generation and the id of the newest run that upserts or follows a log. It fences older runs.
-        published: The same for the newest run that was published.
-        min_rows: Table -> how many rows it must at least have. The sink keeps it up to date.
-        bookmarks: See the module of that name. The sink only has to set `keeps_bookmarks`.
+        identity: The text of `Verifiable.write_identity`, which the sink assigns.
+        opened: The generation and the id of the newest run that upserts or follows a log. Older runs are refused.
+        min_rows: The least number of rows that each table must have, by its name. The sink keeps it up to date, and
+            checks it in `Verifiable.verify_published`.
 
     """
 
     identity: str = ""
     opened: tuple[int, str] | None = None
     published: tuple[int, str] | None = None
+    """Internal. The generation and the id of the newest run that was published."""
     runs: dict[str, RunEntry[Staged]] = {}
+    """Internal. The runs that have committed, or have opened the destination, by id."""
     min_rows: dict[str, int] = {}
     bookmarks: str = ""
+    """Internal. See the module of that name. The sink only has to set `keeps_bookmarks`."""
 
     @property
     def history(self) -> SinkHistory:
-        """The task that owns the destination, and the run that it published last."""
+        """The identity of the task and its newest published run, which `Verifiable.read_history` can return."""
         generation, run = self.published or (0, "")
         return SinkHistory(identity=self.identity, generation=generation, run=run, bookmarks=self.bookmarks)
 
     def open_run(self, shard: SinkContext, on_delete: OnDelete | None) -> RunEntry[Staged]:
-        """Return the run of a shard, and add it if it is new. Store the journal if `opened` has changed.
+        """Register the run of a shard, in `Sink.open`. Store the journal afterwards if `opened` has changed.
+
+        Args:
+            shard: The argument of `Sink.open`.
+            on_delete: What an upsert does with rows that the source no longer has, which is `"keep"`, `"delete"` or
+                `"soft_delete"`. `None` keeps them, except in change data capture.
+
+        Returns:
+            The entry of the run. Its attribute `is_staged` tells whether the rows must stay hidden until they are
+            published.
 
         Raises:
-            Permanent: A newer run has superseded it, or an upsert has no key.
+            Permanent: A newer run has superseded this one, or an upsert has no key.
 
         """
         upserts = shard.mode == "upsert"
@@ -146,15 +171,32 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         return self.runs[shard.run]
 
     def get_checkpoint(self, run: str, shard: str) -> Checkpoint:
-        """Return the last commit of a shard. Its position is None if there is none."""
+        """Look up the last commit of a shard, which `Sink.open` returns.
+
+        Args:
+            run: The id of the run.
+            shard: The key of the shard.
+
+        Returns:
+            The checkpoint. Its position is `None` if the shard has not committed yet.
+
+        """
         return self.runs.get(run, RunEntry(0)).shards.get(shard, ShardEntry()).to_checkpoint()
 
     def commit_shard(
         self, shard: SinkContext, on_delete: OnDelete | None, expected: Position, to: Checkpoint
     ) -> RunEntry[Staged]:
-        """Move a shard to a checkpoint that has `committed_records`. Returns its run.
+        """Move a shard to a new checkpoint, in `Sink.commit`.
 
-        If the run `is_staged`, pass the new rows to `stage_rows`. Otherwise make them visible.
+        Args:
+            shard: The argument of `Sink.open`.
+            on_delete: The same value as for `open_run`.
+            expected: The position that the shard must have.
+            to: The new checkpoint. Set its `committed_records` to the number of all rows that the shard has committed.
+
+        Returns:
+            The entry of the run. If its attribute `is_staged` is true, pass the new rows to `stage_rows`. Otherwise
+            make them visible.
 
         Raises:
             PositionMoved: The shard is not at `expected`.
@@ -169,23 +211,37 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         return run
 
     def stage_rows(self, shard: SinkContext, change: TableChange[Staged]) -> None:
-        """Add the hidden rows of a commit, with their columns and key. Raises Retryable if shards differ in a type."""
+        """Record the hidden rows of a commit, after `commit_shard`.
+
+        Args:
+            shard: The argument of `Sink.open`.
+            change: The table, the references to the rows, their columns and their key.
+
+        Raises:
+            Retryable: Another shard has staged a column with a conflicting type.
+
+        """
         run = self.runs[shard.run]
         run.columns[change.table] = merge_fields(run.columns.get(change.table, ()), change.columns)
         run.keys[change.table] = run.keys.get(change.table) or change.key
         run.shards[shard.shard].staged.setdefault(change.table, []).extend(change.rows)
 
     def publish_run(self, run: RunSummary, on_delete: OnDelete | None, table: str) -> list[TableChange[Staged]] | None:
-        """Publish a run, and return the changes to apply. None: store nothing, because the run is late or must wait.
+        """Mark a run as published, in `Sink.publish`, and work out what must change in the tables.
 
         Args:
-            run: The run.
-            on_delete: The option of the sink.
-            table: The option of the sink. A run that replaces empties this table even if it has no rows for it.
+            run: The argument of `Sink.publish`.
+            on_delete: The same value as for `open_run`.
+            table: The name of the table in the sink's options. Unless it contains `{stream}`, a run that replaces
+                empties this table even if it has no rows for it.
+
+        Returns:
+            The changes to apply, one for each table. `None` means that the sink must store nothing, because the run is
+            outdated, or must wait for its remaining shards.
 
         Raises:
-            Permanent: The run appends, but a newer run has discarded its records; or its cursor has moved.
-            Retryable: The journal lacks records that the run has committed.
+            Permanent: The run appends, but a newer run has discarded its rows. Or another run has moved the cursor.
+            Retryable: The journal lacks rows that the run has committed.
 
         """
         own = self.runs.get(run.run) or RunEntry(run.generation, upserts=bool(run.key))
@@ -223,7 +279,18 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
     def verify_shards(
         self, run: str, shards: Sequence[str], is_stored: Callable[[Staged], bool], *, discard: bool
     ) -> dict[str, Position]:
-        """Do what `Verifiable.verify_shards` describes. `is_stored`: tells whether hidden rows still exist."""
+        """Check that the staged rows of some shards still exist, for `Verifiable.verify_shards`.
+
+        Args:
+            run: The id of the run.
+            shards: The keys of the shards.
+            is_stored: A function that tells whether the rows behind a reference still exist.
+            discard: Whether to forget the shards that have lost rows.
+
+        Returns:
+            The committed position of each intact shard, by its key.
+
+        """
         entries = self.runs.get(run, RunEntry(0)).shards
         positions = {}
         for key in filter(entries.__contains__, shards):
@@ -234,24 +301,29 @@ class Journal(msgspec.Struct, Generic[Staged], omit_defaults=True):
         return positions
 
     def list_staged_rows(self) -> list[Staged]:
-        """List all hidden rows that are still needed. The sink may drop the others."""
+        """List the staged rows that are still needed, so that the sink can drop all others.
+
+        Returns:
+            The references that were passed to `stage_rows`, and are neither published nor discarded.
+
+        """
         shards = [shard for run in self.runs.values() for shard in run.shards.values()]
         return [staged for shard in shards for rows in shard.staged.values() for staged in rows]
 
     def discard_unpublished(self) -> None:
-        """Forget the runs that have hidden rows."""
+        """Forget the runs that have staged rows, for `Verifiable.discard_unpublished`."""
         for name, run in list(self.runs.items()):
             if any(rows for shard in run.shards.values() for rows in shard.staged.values()):
                 del self.runs[name]
 
     def reopen_generation(self) -> None:
-        """Forget the runs of generations that were never published, so that the published one can go on."""
+        """Internal. Forget the runs of generations that were never published, so that the published one can go on."""
         self.runs = {name: run for name, run in self.runs.items() if not self._is_new_generation(run.generation)}
         if self.opened and self._is_new_generation(self.opened[0]):
             self.opened = self.published
 
     def take_over(self) -> None:
-        """Let the stored rows count as a run that is older than any other."""
+        """Treat the stored rows as those of a run that is older than any other, for `Verifiable.take_over`."""
         self.published = self.published or (0, "0")
 
     def _is_new_generation(self, generation: int) -> bool:

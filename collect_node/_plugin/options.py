@@ -1,14 +1,4 @@
-"""Declares and checks the options of a plugin, which users write in its table of a task file.
-
-    class MailOptions(PluginOptions, kw_only=True):
-        url: Annotated[str, about("The mail server.", "imaps://mail.example.org")]
-        password: Secret
-
-        def __post_init__(self) -> None:
-            check_url("url", self.url, ["imaps"], "imaps://mail.example.org")
-
-The node checks names, types and bounds at submit, and reports all errors at once.
-"""
+"""Declares and checks the options of a plugin, which users write in its table of a task file."""
 
 import functools
 import importlib.util
@@ -22,7 +12,10 @@ import msgspec
 from collect_node._plugin.hosts import VALID_FORMS, InvalidHost, parse_hosts
 
 Secret = Annotated[str, msgspec.Meta(extra={"secret": True}, extra_json_schema={"x-secret": True})]
-"""A credential: `{secret = NAME}` in a task file, a plain string for the plugin."""
+"""The type of an option that holds a credential, as in `password: Secret`.
+
+The task file names a secret, as in `password = { secret = "NAME" }`. The plugin gets its value as a plain string.
+"""
 MaybeSecret = Annotated[str, msgspec.Meta(extra={"secret": False}, extra_json_schema={"x-secret": False})]
 """Text that may be a credential: a plain string or `{secret = NAME}` in a task file."""
 AnySecret = Annotated[
@@ -32,12 +25,15 @@ AnySecret = Annotated[
 
 
 def about(description: str, *examples: Any, **bounds: Any) -> msgspec.Meta:
-    """Describe an option, for `collect plugins show` and the JSON Schema. See the example at the top.
+    """Describe an option for `collect plugins show` and the JSON Schema, and limit its values.
 
     Args:
         description: What the option does, with its unit.
         *examples: Values to show as examples.
-        **bounds: Constraints of `msgspec.Meta`, such as `ge`, `le` or `pattern`.
+        **bounds: Constraints of `msgspec.Meta`, such as `ge`, `le`, `min_length` or `pattern`.
+
+    Returns:
+        The annotation, for use as in `Annotated[int, about("Rows per request.", 500, ge=1)]`.
 
     """
     return msgspec.Meta(description=description, examples=list(examples) or None, **bounds)
@@ -95,20 +91,49 @@ def report_ignored(field: str, condition: str, alternative: str = "") -> OptionP
 
 
 class PluginOptions(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """The options of a plugin: the keys of its table in a task file."""
+    """The base class of a plugin's options, which are the keys of its table in a task file.
+
+    It is a `msgspec.Struct`, so declare each option as an attribute with a type. An option without a default is
+    required. The node checks names, types and bounds when a task is submitted, and reports all errors at once. For
+    further checks, define `__post_init__`, and raise `InvalidOption` there.
+
+    Examples:
+        ```python
+        from typing import Annotated
+
+        from collect_node.plugin import PluginOptions, Secret, about, check_url
+
+        class MailOptions(PluginOptions, kw_only=True):
+            url: Annotated[str, about("The mail server.", "imaps://mail.example.org")]
+            password: Secret
+            timeout: Annotated[float, about("Seconds to wait for an answer.", gt=0)] = 30
+
+            def __post_init__(self):
+                check_url("url", self.url, ["imaps"], "imaps://mail.example.org")
+        ```
+
+    """
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:  # noqa: ARG002 -- for subclasses
-        """Yield `report_ignored(...)` for each option that would have no effect. A submit then refuses the task.
+        """Internal. Yield `report_ignored(...)` for each option that would have no effect.
 
-        Only a submit calls it, so a task that an earlier version of the plugin accepted keeps running.
+        A submit then refuses the task. Only a submit calls it, so a task that an earlier version of the plugin accepted
+        keeps running.
         """
         return iter(())
 
 
 class InvalidOption(ValueError):
-    """An `Options.__post_init__` raises this to refuse the value of one field, or of one `key` of a table.
+    """Refuses the value of one option. Raise it in the `__post_init__` of your `PluginOptions`.
 
-    `code`: see `OptionProblem`.
+    Args:
+        field: The name of the option.
+        message: What is wrong, worded to follow the name, such as `"is before first"`.
+        allowed: The values that would be valid, as a list or as a description.
+        remedy: What the user can do about it.
+        key: If the option is a table, the key in it whose value is wrong.
+        code: Internal. See `OptionProblem`.
+
     """
 
     def __init__(
@@ -165,13 +190,19 @@ def check_hosts(field: str, url: str) -> list[str]:
 
 
 def check_url(field: str, url: str, schemes: Iterable[str], example: str) -> SplitResult:
-    """Split the URL of a server. Raises `InvalidOption` if it is invalid or contains a password.
+    """Check that an option holds the URL of a server, and that the URL contains no password.
 
     Args:
-        field: The option.
+        field: The name of the option.
         url: Its value.
         schemes: The allowed schemes, in lower case.
         example: A valid URL, for the error message.
+
+    Returns:
+        The parts of the URL, as `urllib.parse.urlsplit` gives them.
+
+    Raises:
+        InvalidOption: The URL has another scheme, has no valid host, or contains a password.
 
     """
     scheme, _, rest = url.partition("://")

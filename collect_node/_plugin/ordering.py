@@ -143,7 +143,20 @@ def get_column(records: Iterable[Mapping[str, Any]], field: str) -> list[Any]:
 
 
 def to_sort_key(value: Any) -> SortKey | None:
-    """Return the sort key of a value; None if it is in no domain. Instants count nanoseconds since the epoch."""
+    """Make a key by which values can be compared in the same order as the node compares cursors and range bounds.
+
+    Strings are compared by their meaning, so `"9"` is below `"10"`, and timestamps with different offsets are in the
+    order of time. A timestamp without an offset counts as UTC. Other text comes before all numbers, and numbers come
+    before all timestamps.
+
+    Args:
+        value: A value in its Python form or its JSON form.
+
+    Returns:
+        A tuple to compare with other such keys. It is `None` for a value that has no order, such as null, an empty
+        string, a boolean, NaN or a list.
+
+    """
     if isinstance(value, str):
         return _parse_text(value)
     if isinstance(value, bool) or value is None:

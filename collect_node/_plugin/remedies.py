@@ -71,7 +71,18 @@ class Phrase(msgspec.Struct, frozen=True):
 
 
 class SetOption(msgspec.Struct, frozen=True):
-    """The remedy of setting a key of the task, such as "expect.records". `text` replaces "set NAME = VALUE"."""
+    """A remedy that tells the user to set an option, in the words of the interface that they are using.
+
+    A plugin does not know whether its user has submitted a task file or typed `collect copy`. For a task file,
+    `SetOption("source.min_age", 0)` reads "set min_age = 0 in the source", whereas the command names its option
+    `--set`. Pass it as the `remedy` of an error, or put it into the text of a warning with `str`.
+
+    Attributes:
+        name: The dotted key in the task file, such as `"source.timeout"` or `"expect.records"`.
+        value: The JSON value to suggest.
+        text: Your own wording for a task file, in place of "set NAME = VALUE".
+
+    """
 
     name: str
     value: object

@@ -10,32 +10,56 @@ CHANGE_EVENTS_CODE = "change-events"
 
 
 class System(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of server, with the plugins that read and write it.
+    """Describes a kind of server, so that its URLs work in commands, in named connections and on the web page.
 
-    An entry point in the group `collect_node.systems` names each system. Commands load all systems when they start, so
-    the module must not import the plugins or their driver. The plugins get the address as the option `url`, and the
+    Register an instance under the entry point group `collect_node.systems`. Commands load all systems when they start,
+    so its module must not import the plugins or their driver. The plugins get the address as the option `url`, and the
     password as the option `password`.
 
-    - `title`: the name for people, such as "PostgreSQL".
-    - `ports`: each scheme of its URLs, in lower case, with the default port, or 0 if there is none. Examples show the
-      first scheme.
-    - `source`, `sink`: the names of the plugins that a URL selects. One of them may be empty.
-    - `changes`: the source that follows its log, for `collect copy --follow`. `other_sources`: any further sources.
-    - `change_events`: for a queue, the source that mirrors the change events in it. `collect copy` sets the option
-      `detect_changes` of `source`, and uses this one instead after an error with the code "change-events".
-    - `table_option`: the option in which the plugins take the name of a table. It is empty if there are no tables.
-    - `path_names_table`: the path of a URL may name one table, as `--table` and `--sink-table` do.
-    - `password_variable`: the environment variable in which commands look for the password. If it is empty, they take
-      a password only from the URL. `password_file`: the file that they read next, as messages name it.
-    - `probe_options`: values for the required options of the source, with which a connection is tested. A system
-      without a source is tested through its sink.
-    - `scheme_titles`: the name for each scheme that stands for another product, such as "MariaDB".
-    - `path_title`: what the path of a URL names, if it is not a database. The page then lets it be empty.
-    - `example_url`: for URLs that do not have the form `scheme://user@host:port/database`. The page then has a single
-      field for the address.
-    - `source_summary`, `sink_summary`: a few words for the gallery of the page. Default: the plugin's description.
-    - `icon`, `colour`: its logo on the page. Icons are "database", "bars", "cloud", "columns", "file", "globe", "grid",
-      "layers" and "queue". Colours are "grey", "blue", "teal", "green", "amber", "red" and "violet".
+    Attributes:
+        title: The name of the product, such as `"PostgreSQL"`.
+        ports: The default port for each URL scheme, or 0 if there is none. Write the schemes in lower case. Examples
+            for users show the first one.
+        source: The name of the source plugin that such a URL selects. It is empty if there is only a sink.
+        sink: The name of the sink plugin that such a URL selects. It is empty if there is only a source.
+        changes: The name of the source plugin that follows the server's log, for `collect copy --follow`.
+        other_sources: The names of any further source plugins for this server.
+        table_option: The option in which the plugins take the name of a table. It is empty if the server has no tables.
+        path_names_table: Whether the path of a URL may name a table, in place of `--table` or `--sink-table`.
+        password_variable: The environment variable in which commands look for the password. If it is empty, they take a
+            password only from the URL.
+        probe_options: Values for the required options of the source, with which a connection is tested. A system
+            without a source is tested through its sink.
+        scheme_titles: The name of the product for each scheme that stands for another one, such as
+            `{"mariadb": "MariaDB"}`.
+        path_title: The word for what the path of a URL names, if that is not a database. The web page then lets the
+            path be empty.
+        example_url: An example, if the URLs do not have the form `scheme://user@host:port/database`. The web page then
+            has a single field for the address.
+        source_summary: A few words about the source, for the gallery of the web page. By default it shows the
+            description of the plugin.
+        sink_summary: A few words about the sink, for the same gallery.
+        icon: The logo on the web page, which is `"database"`, `"bars"`, `"cloud"`, `"columns"`, `"file"`, `"globe"`,
+            `"grid"`, `"layers"` or `"queue"`.
+        colour: The colour of the logo, which is `"grey"`, `"blue"`, `"teal"`, `"green"`, `"amber"`, `"red"` or
+            `"violet"`.
+
+    Examples:
+        With this system, `collect copy orders.csv acme://db.example.org/sales --sink-table
+        orders` uses the sink `acme`.
+
+        ```python
+        from collect_node.plugin import System
+
+        SYSTEM = System(
+            title="Acme",
+            ports={"acme": 4711},
+            sink="acme",
+            table_option="table",
+            password_variable="ACME_PASSWORD",
+        )
+        ```
+
     """
 
     title: str
@@ -45,10 +69,13 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
     changes: str = ""
     other_sources: tuple[str, ...] = ()
     change_events: str = ""
+    """Internal. For a queue, the source that mirrors the change events in it. `collect copy` sets the option
+    `detect_changes` of `source`, and uses this one instead after an error with the code "change-events"."""
     table_option: str = ""
     path_names_table: bool = False
     password_variable: str = ""
     password_file: str = "~/.netrc"  # noqa: S105 -- the name of a file
+    """Internal. The file in which commands look for the password after `password_variable`, as messages name it."""
     probe_options: dict[str, Any] = {}
     scheme_titles: dict[str, str] = {}
     path_title: str = ""
@@ -60,10 +87,10 @@ class System(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """The names of all its sources."""
+        """Internal. The names of all its sources."""
         return tuple(filter(None, (self.source, self.changes, self.change_events, *self.other_sources)))
 
     @property
     def default_plugin(self) -> str:
-        """The plugin with which a connection is listed and tested."""
+        """Internal. The plugin with which a connection is listed and tested."""
         return self.source or self.sink

@@ -136,21 +136,23 @@ def build_taken_error(place: str, owner: str, task: str = "") -> Permanent:  # n
 def check_added_values(
     place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool, defaulted: Container[str] = ()
 ) -> None:
-    """Stop or warn if a new field has the name of a column in which somebody else has stored values.
+    """Keep a new field of the source from overwriting a column that somebody else has added to the copy and filled.
 
-    Call it before a task that has written the table before first writes a field. A site looks at its own rows only. The
-    sink stores which fields a site has written, so a replaced or restored site is not taken for somebody else.
+    A table sink calls it before it first writes a field, in a table that its task has written before. For a site, look
+    only at the rows of that site. Store which fields each site has written, so that a replaced or restored site is not
+    taken for somebody else.
 
     Args:
-        place: Such as "table 'orders'".
-        filled: The columns of the new fields that have values.
-        warn: `PluginContext.warn`.
-        is_own: The task has written all these rows. Otherwise it is the job of an upsert to overwrite their values, so
-            it only warns. Neither its first run nor an append calls this function then.
-        defaulted: The columns that the database fills too. Their values may be nobody's, so it only warns.
+        place: The table as messages name it, such as `"table 'orders'"`.
+        filled: The names of the new fields whose columns already have values.
+        warn: The function `PluginContext.warn`.
+        is_own: Whether the task has written all these rows. If not, an upsert is meant to overwrite their values, so
+            there is only a warning. Do not call the function for the first run or for an append in that case.
+        defaulted: The names of the columns that have a default in the database. Their values may be nobody's, so they
+            cause only a warning.
 
     Raises:
-        Permanent: With the code "column", if `is_own` and a column is filled.
+        Permanent: With the code `"column"`, if `is_own` is true and a column without a default is filled.
 
     """
     for column in sorted(filled):
@@ -168,10 +170,16 @@ def check_added_values(
 
 
 def explain_kept_rows(place: str, *, has_active_writer: bool = False) -> str:
-    """Return the warning of a sink that keeps rows because another writer may have written them last.
+    """Word the warning of an upsert that deletes no rows, because its table also has rows from elsewhere.
 
-    `has_active_writer`: another job has written since our last run, so replacing the table is no remedy. Otherwise
-    the rows may be those of the same command before it was edited.
+    Args:
+        place: The table as messages name it, such as `"table 'orders'"`.
+        has_active_writer: Whether another task has written to the table since the last run of this one. Replacing the
+            table is then not offered as a remedy.
+
+    Returns:
+        The text for `PluginContext.warn`, including the remedies.
+
     """
     for_task = "give the task a table of its own"
     remedy = Phrase("shared-table", for_task) if has_active_writer else Phrase("own-table", for_task)

@@ -65,14 +65,18 @@ _MAX_DEPTH = 100
 
 
 class Type(msgspec.Struct, frozen=True, cache_hash=True):
-    """The type of a field. `str` gives the text that `parse_type` reads.
+    """The data type of a field, which is the same for all sources and sinks.
+
+    Create one with `parse_type`. `str` gives the text that this function reads, such as `decimal(10,2)`.
 
     Attributes:
-        kind: The name without parameters, such as "decimal" or "list".
-        precision: The digits of a decimal. None: any number of digits, before and after the point.
-        scale: The digits of a decimal after the point.
-        length: The most characters of a text. None: no limit.
-        unit: The resolution of the `TIMED_KINDS`.
+        kind: The name of the type without its parameters, such as `"int64"`, `"decimal"` or `"list"`.
+        precision: The total number of digits of a decimal. `None` allows any number of digits, before and after the
+            point.
+        scale: The number of digits of a decimal after the point.
+        length: The most characters that a text may have, or `None` for no limit.
+        unit: The resolution of a `time`, `datetime`, `timestamp` or `duration`, which is `"s"`, `"ms"`, `"us"` or
+            `"ns"`.
         children: The item of a list, the fields of a struct, or the key and the value of a map.
 
     """
@@ -97,15 +101,17 @@ class Type(msgspec.Struct, frozen=True, cache_hash=True):
 
 
 class Field(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
-    """One column of a stream.
+    """One column of a table, with its name and its type.
 
     Attributes:
-        nullable: False if the source declares it NOT NULL.
-        native: The system and its own declaration, such as `("postgresql", "inet")`. A sink of the same system uses it,
-            so that a copy within one system is exact. Other sinks ignore it.
-        inferred: The type was chosen from a sample of the values, so later values may not fit.
-        null_texts: For a format that has only text, such as CSV: the texts that a sink stores as null, unless its
-            column holds text.
+        name: The name of the column.
+        type: The type of its values.
+        nullable: Whether it may hold null. It is false if the source declares the column as NOT NULL.
+        native: The name of the source's system and its own declaration of the type, such as `("postgresql", "inet")`. A
+            sink of the same system uses it to make an exact copy. Other sinks ignore it.
+        inferred: Whether the type was guessed from a sample of the values, so that later values may not fit it.
+        null_texts: For a format that has only text, such as CSV, the texts that a sink stores as null unless its column
+            holds text.
 
     """
 
@@ -118,19 +124,39 @@ class Field(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 
     @property
     def is_padded(self) -> bool:
-        """Whether it is a CHAR column of a database that pads its values, so that trailing spaces mean nothing."""
+        """Internal. Whether it is a CHAR column whose database pads its values, so trailing spaces mean nothing."""
         system, declaration = self.native or ("", "")
         return self.type.kind == "text" and system != "sqlite" and bool(_PADDED_TYPE.match(declaration))
 
 
 class Schema(msgspec.Struct, frozen=True, cache_hash=True):
-    """The `fields` of a stream, in order, and its primary `key`. Records may have further fields."""
+    """The columns and the primary key of a table. The easiest way to create one is `build_schema`.
+
+    Attributes:
+        fields: The columns, in order. Rows may have further fields, whose types a sink infers from their values.
+        key: The names of the columns of the primary key. It is empty if the table has none.
+
+    Examples:
+        ```python
+        from collect_node.plugin import Field, Schema, parse_type
+
+        order_id = Field("id", parse_type("int64"), nullable=False)
+        total = Field("total", parse_type("decimal(10,2)"))
+        ORDERS = Schema(fields=(order_id, total), key=("id",))
+        ```
+
+    """
 
     fields: tuple[Field, ...] = ()
     key: tuple[str, ...] = ()
 
     def index_fields(self) -> dict[str, Field]:
-        """Return the fields by name."""
+        """Index the columns by their names.
+
+        Returns:
+            A new dict from each name to its `Field`, in the order of the columns.
+
+        """
         return {field.name: field for field in self.fields}
 
 
@@ -155,13 +181,43 @@ def build_map_type(key: Type, value: Type) -> Type:
 
 
 def build_schema(key: tuple[str, ...] = (), /, **types: str) -> Schema:
-    """Build a schema from the words of its types: `build_schema(("id",), id="integer", price="decimal(10,2)")`."""
+    """Build a schema from the names of its columns and their types.
+
+    Args:
+        key: The names of the columns of the primary key. These columns are not nullable.
+        **types: The type of each column, in order, as a text that `parse_type` reads.
+
+    Returns:
+        The schema, for `Batch.schema` or `Stream.schema`.
+
+    Raises:
+        ValueError: One of the texts is not a type.
+
+    Examples:
+        ```python
+        from collect_node.plugin import build_schema
+
+        ORDERS = build_schema(("id",), id="int64", total="decimal(10,2)")
+        ```
+
+    """
     return Schema(tuple(Field(name, parse_type(text), nullable=name not in key) for name, text in types.items()), key)
 
 
 @functools.lru_cache(maxsize=1024)
 def parse_type(text: str) -> Type:
-    """Parse a type such as `decimal(10,2)` or `list<date>`. Raises ValueError, with a text that lists the types."""
+    """Parse the name of a type, such as `int64`, `decimal(10,2)`, `timestamp(ms)` or `list<date>`.
+
+    Args:
+        text: The name with its parameters. `integer` stands for `int64`, and `number` for `float64`.
+
+    Returns:
+        The type.
+
+    Raises:
+        ValueError: The text is not a type. The message lists all types.
+
+    """
     tokens = iter([*_TOKEN.findall(text), ""])
     try:
         parsed, rest = _parse_tokens(tokens, _MAX_DEPTH)

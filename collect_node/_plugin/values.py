@@ -60,7 +60,21 @@ class WouldBeRounded(ValueError):
 
 
 def to_json_value(value: Any) -> Any:  # noqa: C901 -- one flat case for each type
-    """Return the JSON form of a value, at any depth. Raises ValueError for a class that has none."""
+    """Convert a value from its Python form to its JSON form, including the values inside lists and dicts.
+
+    Dates, times and UUIDs become text, bytes become Base64, and NaN and infinity become text such as `"nan"`. A finite
+    `Decimal` stays as it is, so that it loses no digits.
+
+    Args:
+        value: A row or a single value, in either form.
+
+    Returns:
+        The value in its JSON form, which `to_json` can encode.
+
+    Raises:
+        ValueError: The value contains an object of a class that has no JSON form.
+
+    """
     if type(value) in JSON_CLASSES:
         return value
 

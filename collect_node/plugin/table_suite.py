@@ -43,15 +43,20 @@ _SCHEMA = build_schema(_KEY, id="int64", v="int64")
 
 
 class TableTarget(ABC):
-    """An empty database for one case, and the system's own client for it.
+    """An empty database for one case of `check_table_sink`.
+
+    Subclass it, and implement its methods with the system's own client, so that the sink does not judge its own work.
 
     Attributes:
         sink: The class of the sink.
-        roots: `FolderRoots`, if the sink writes files.
-        refuses: The features that the sink lacks. The suite checks that a submit or `open` refuses them.
-        column_types: The types that a user's table can have. Empty if the system has no columns.
-        adapts_columns: Whether the sink widens the columns that it has created, and stores an empty text as null in
-            them. Other sinks may reject such rows, so by default these cases are skipped.
+        roots: A `FolderRoots`, if the sink writes files.
+        refuses: The features that the sink lacks, and that a submit or `open` must therefore refuse. `"soft_delete"` is
+            the option `on_delete = "soft_delete"`, `"keeping_mirror"` is a mirror that keeps deleted rows, and
+            `"user_upsert"` is an upsert into a table that the sink has not created.
+        column_types: The types that `create_table` supports. The default is `int32`, `int64`, `text` and `json`. Leave
+            it empty if the system has no columns.
+        adapts_columns: Set it to true if the sink widens the columns that it has created, and stores an empty text as
+            null in them. By default these cases are skipped.
 
     """
 
@@ -63,30 +68,90 @@ class TableTarget(ABC):
 
     @abstractmethod
     def locate_table(self, name: str) -> Mapping[str, Any]:
-        """Return the options of the sink for a table, as a task file has them."""
+        """Give the options with which the sink writes to a table of this database.
+
+        Args:
+            name: The name of the table.
+
+        Returns:
+            The options as a dict, as a task file has them, but with the values of secrets.
+
+        """
 
     @abstractmethod
     def read_table(self, name: str) -> list[Record]:
-        """Return the visible rows in any order; none if the table is missing. A JSON column may be its text."""
+        """Read the rows of a table that a user would see.
+
+        Args:
+            name: The name of the table.
+
+        Returns:
+            The rows in any order, or an empty list if the table does not exist. The value of a JSON column may be its
+            text.
+
+        """
 
     @abstractmethod
     def create_table(self, name: str, schema: Schema, rows: Sequence[Record]) -> None:
-        """Create a table as a user would, with NOT NULL and the primary key. The rows have integers and texts."""
+        """Create and fill a table as a user would, without the sink.
+
+        Args:
+            name: The name of the table.
+            schema: Its columns, with their NOT NULL constraints and the primary key.
+            rows: The rows to insert, whose values are integers and strings.
+
+        """
 
     @abstractmethod
     def describe_table(self, name: str) -> Mapping[str, str]:
-        """Return the declaration of each column by its name. Empty if the table is missing, or has no columns."""
+        """Read the column definitions of a table, so that the suite can tell whether they have changed.
+
+        Args:
+            name: The name of the table.
+
+        Returns:
+            The declaration of each column, by its name. It is empty if the table does not exist, or has no columns.
+
+        """
 
     def fill_column(self, name: str, column: str, text: str | None) -> bool:  # noqa: ARG002 -- for subclasses
-        """Set a column of all rows, as a user would, and return True. By default the cases that need it are skipped."""
+        """Set one column in all rows of a table, as a user would.
+
+        Args:
+            name: The name of the table.
+            column: The name of a text column.
+            text: The new value, or `None` for null.
+
+        Returns:
+            True if you implement it. The default, false, skips the cases that need it.
+
+        """
         return False
 
     def add_defaulted_column(self, name: str, column: str) -> bool:  # noqa: ARG002 -- for subclasses
-        """Like `add_column`, but with a constant default, which the existing rows get too."""
+        """Add a text column with a constant default to a table of the sink. The existing rows get that default too.
+
+        Args:
+            name: The name of the table.
+            column: The name of the new column.
+
+        Returns:
+            True if you implement it. The default, false, skips the cases that need it.
+
+        """
         return False
 
     def add_column(self, name: str, column: str) -> bool:  # noqa: ARG002 -- for subclasses
-        """Add a nullable text column to a table of the sink, and return True. By default its cases are skipped."""
+        """Add a nullable text column to a table of the sink, as a user would.
+
+        Args:
+            name: The name of the table.
+            column: The name of the new column.
+
+        Returns:
+            True if you implement it. The default, false, skips the cases that need it.
+
+        """
         return False
 
 
@@ -808,9 +873,20 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "table_twin": _check_table_twin,
 }
 CASES = tuple(_CASES)
-"""The names of the cases."""
+"""The names of all cases of `check_table_sink`, for use with `pytest.mark.parametrize`."""
 
 
 async def check_table_sink(target: TableTarget, case: str) -> None:
-    """Run one of `CASES` on a new, empty target. The sink must have the modes append, replace and upsert."""
+    """Test that a sink which writes tables behaves like the built-in ones, in one case of the table suite.
+
+    The sink must support the modes `"append"`, `"replace"` and `"upsert"`.
+
+    Args:
+        target: A new, empty database.
+        case: One of the names in `CASES`.
+
+    Raises:
+        AssertionError: The sink breaks a rule, which the message names.
+
+    """
     await _CASES[case](SinkDriver(target))

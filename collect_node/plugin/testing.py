@@ -60,13 +60,29 @@ _SHARD_KEY = re.compile(r"[A-Za-z0-9._-]{1,64}")
 
 
 class FolderRoots:
-    """Roots for tests: every root is the folder `base`."""
+    """The `context.roots` of a test, in which every root is the same folder.
+
+    Args:
+        base: The folder, such as pytest's `tmp_path`.
+
+    """
 
     def __init__(self, base: Path) -> None:
         self._base = base.resolve()
 
     def resolve(self, path: str) -> Path:
-        """Return the absolute path. Raises Permanent if it leads out of the folder."""
+        """Turn a path from the options into an absolute path in the folder.
+
+        Args:
+            path: A path in the form `root:relative` or `relative`. The name of the root is ignored.
+
+        Returns:
+            The absolute path. The file need not exist.
+
+        Raises:
+            Permanent: With the code `"path"`, if the path leads out of the folder.
+
+        """
         _, _, relative = path.rpartition(":")
         resolved = (self._base / relative).resolve()
         if not resolved.is_relative_to(self._base):
@@ -74,7 +90,7 @@ class FolderRoots:
         return resolved
 
     def open_tree(self, path: str) -> tuple[Tree, str]:
-        """Return the folder as a `Tree`, and the path within it."""
+        """Internal. Return the folder as a `Tree`, and the path within it."""
         return Tree(self._base), path.rpartition(":")[2]
 
 
@@ -116,7 +132,18 @@ class MemoryCache:
 
 
 def make_context(options: Any, *, roots: Any = None, http: Callable[[], Any] | None = None) -> PluginContext:
-    """Build a context for one plugin instance, with no rate limit and no log. Arguments: as for `check_source`."""
+    """Build a context for a test that calls the methods of a plugin itself.
+
+    Args:
+        options: An instance of the plugin's options.
+        roots: A `FolderRoots`, if the plugin uses files.
+        http: A function that returns an open `aiohttp.ClientSession`, if the plugin uses `context.http`.
+
+    Returns:
+        The argument for `initialize`. It has no rate limit, discards log lines and warnings, and keeps its cache and
+        its metrics in memory.
+
+    """
     return PluginContext(
         options=options,
         roots=roots,
@@ -144,16 +171,25 @@ async def check_source(
     expected: Sequence[Record] | None = None,
     sizes: Sequence[int] = (1, 7, 1000),
 ) -> list[Record]:
-    """Check a source: plan the run, collect every shard, and resume after every batch. Return all records.
+    """Test that a source keeps the contract, by planning a run, reading each shard, and resuming after each batch.
+
+    Like a node, it uses a new instance for each step, and passes plans and positions through JSON. A source that is not
+    `replayable` is tested for its acknowledgements instead, which empties its queue.
 
     Args:
         make: The class of the source, or a function that creates an instance.
-        options: An instance of its `Options`.
-        roots: `FolderRoots`, if it reads files.
-        http: Returns an open aiohttp.ClientSession, if it uses `context.http`.
-        request: What to collect. Default: a full run.
-        expected: The records that the request must give, in any order.
-        sizes: The batch sizes to try, in records. Small batches give many positions to resume from.
+        options: An instance of the plugin's options.
+        roots: A `FolderRoots`, if the plugin uses files.
+        http: A function that returns an open `aiohttp.ClientSession`, if the plugin uses `context.http`.
+        request: What to collect. By default it is a full run.
+        expected: The rows that the source must give, in any order. By default they are not checked.
+        sizes: The batch sizes to try, in rows. Small batches give many positions to resume from.
+
+    Returns:
+        The rows of all shards.
+
+    Raises:
+        AssertionError: The source breaks a rule, which the message names.
 
     """
     kind = type(make())
@@ -190,9 +226,23 @@ async def check_failure(
     http: Callable[[], Any] | None = None,
     request: CollectRequest | None = None,
 ) -> CollectError:
-    """Check that a source which cannot be read raises `Permanent` or `Retryable`, and return that error.
+    """Test that a source which cannot be read raises `Permanent` or `Retryable`.
 
-    Users read its text; any other exception is shown as a fault of the plugin. Arguments: as for `check_source`.
+    Any other exception propagates and fails the test, because a user would see it as a fault of the plugin.
+
+    Args:
+        make: The class of the source, or a function that creates an instance.
+        options: Options with which the source cannot work, such as a wrong password.
+        roots: A `FolderRoots`, if the plugin uses files.
+        http: A function that returns an open `aiohttp.ClientSession`, if the plugin uses `context.http`.
+        request: What to collect. By default it is a full run.
+
+    Returns:
+        The error, so that you can check its message and its code.
+
+    Raises:
+        AssertionError: The source has raised no error.
+
     """
     suite = _SourceSuite(
         make, make_context(options, roots=roots, http=http), request or CollectRequest(task=TASK_ID, run=FIRST_RUN)
@@ -206,12 +256,18 @@ async def check_failure(
 
 
 async def check_transform(make: Callable[[], Transform], options: Any, records: Sequence[Record]) -> list[Record]:
-    """Check that a transform keeps positions, is repeatable, and leaves its input alone. Return the new records.
+    """Test that a transform keeps the positions, gives the same result twice, and does not modify its input.
 
     Args:
         make: The class of the transform, or a function that creates an instance.
-        options: An instance of its `Options`.
-        records: The input.
+        options: An instance of the plugin's options.
+        records: The rows to transform, as one batch.
+
+    Returns:
+        The transformed rows.
+
+    Raises:
+        AssertionError: The transform breaks a rule, which the message names.
 
     """
     kind = type(make())
@@ -331,14 +387,15 @@ def _list_records(batches: Sequence[Batch]) -> list[Record]:
 
 
 class SinkTarget(msgspec.Struct, kw_only=True):
-    """An empty destination for one check of a sink.
+    """An empty destination for one of the tests of `check_sink`. Its arguments are keywords.
 
     Attributes:
-        options: An instance of the sink's `Options` that points to the destination.
-        stored: Returns the published records in it. None if the sink keeps none.
-        roots: `FolderRoots`, if the sink writes files.
-        key: The fields that identify a record, for mode "upsert".
-        mode: The write mode to check.
+        options: An instance of the sink's options that points to the destination.
+        stored: A function that reads the published rows from the destination, as a list of dicts. Pass `None` if they
+            cannot be read back.
+        roots: A `FolderRoots`, if the sink writes files.
+        key: The names of the fields that identify a row. For the mode `"upsert"`, pass `["id"]`.
+        mode: The write mode to test, which is `"append"`, `"upsert"` or `"replace"`.
 
     """
 
@@ -350,12 +407,18 @@ class SinkTarget(msgspec.Struct, kw_only=True):
 
 
 async def check_sink(make: Callable[[], Sink], target: Callable[[str], SinkTarget], *, seeds: int = 20) -> None:
-    """Check a sink: commits, crashes, two writers at once, publishing, and later runs.
+    """Test that a sink keeps the contract through commits, crashes, repeated publications and later runs.
+
+    A sink that promises exactly-once delivery is also tested with two writers of the same shard. The test rows have an
+    integer `id`, a string `text` and a float `half`.
 
     Args:
         make: The class of the sink, or a function that creates an instance.
-        target: Returns a new, empty destination for the check with the given name.
-        seeds: How many random interleavings of two writers to try. A failure names its seed.
+        target: A function that takes the name of a test, and returns a new, empty destination for it.
+        seeds: The number of random interleavings of two writers to try. A failure names its seed.
+
+    Raises:
+        AssertionError: The sink breaks a rule, which the message names.
 
     """
     kind = type(make())
