@@ -21,13 +21,15 @@ if TYPE_CHECKING:
 
 
 class ArrowStream:
-    """The rows of a source, which can be read once. It has the Arrow stream interface, and yields record batches.
+    """The rows that `read` returns, as a stream of Arrow record batches that can be read once.
 
-    It stops its child process at its end, on `close`, at the end of a `with` block, or when it is garbage collected.
+    Iterate over it, call one of its methods, or pass it to a library that takes the Arrow stream interface, such as
+    Polars or DuckDB. It stops its child process at its end, on `close`, at the end of a `with` block, or when it is
+    garbage collected.
 
     Attributes:
-        schema: The `pyarrow.Schema` of all batches.
-        result: The counts, warnings and dead letters, once the stream has ended. None before.
+        schema (pyarrow.Schema): The columns of all batches.
+        result (CopyResult | None): The counts, warnings and dead letters. It is `None` until the stream has ended.
 
     """
 
@@ -65,19 +67,50 @@ class ArrowStream:
             yield batch
 
     def read_next_batch(self) -> "pa.RecordBatch":
-        """Return the next batch, or raise StopIteration at the end."""
+        """Read the next batch of rows.
+
+        Returns:
+            A `pyarrow.RecordBatch` with the columns of `schema`.
+
+        Raises:
+            StopIteration: The stream has ended.
+            CopyFailed: The source has failed, or rows were rejected.
+            InvalidInput: The stream is closed, or has been read in another way.
+
+        """
         if (batch := self._take_batch("read_next_batch")) is None:
             raise StopIteration
         return batch
 
     def read_all(self) -> "pa.Table":
-        """Return all rows as one table, in memory."""
+        """Read all rows into memory, as an Arrow table.
+
+        Returns:
+            A `pyarrow.Table` with the columns of `schema`.
+
+        Raises:
+            CopyFailed: The source has failed, or rows were rejected.
+            InvalidInput: The stream is closed, or has been read before.
+
+        """
         import pyarrow as pa
 
         return pa.Table.from_batches(list(self), self.schema)
 
     def read_pandas(self, **options: Any) -> Any:
-        """Return all rows as a pandas DataFrame. `options`: those of `pyarrow.Table.to_pandas`."""
+        """Read all rows into memory, as a DataFrame of pandas.
+
+        Args:
+            **options: The options of `pyarrow.Table.to_pandas`.
+
+        Returns:
+            A `pandas.DataFrame` with the columns of `schema`.
+
+        Raises:
+            CopyFailed: The source has failed, or rows were rejected.
+            InvalidInput: The stream is closed, or has been read before.
+
+        """
         return self.read_all().to_pandas(**options)
 
     def __arrow_c_schema__(self) -> object:

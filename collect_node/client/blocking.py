@@ -95,12 +95,41 @@ def _wrap_iterator(
 
 
 class Client:
-    """A synchronous client for a mesh of nodes. It has the arguments and the methods of `AsyncClient`.
+    """A blocking client, which submits, runs and controls the tasks of a mesh.
 
-        result = Client().run("orders", timeout=3600)
-        print(result.records, result.seconds)
+    It has all methods of `AsyncClient`, with the same arguments, results and errors. Call them without `await`, and
+    iterate with a plain `for`. Callbacks such as `on_progress` are called in another thread.
 
-    It need not be closed. `async with Client()` gives an `AsyncClient`.
+    It need not be closed, and works in Jupyter, in several threads at once, and after a fork. Each call opens a new
+    connection, so use `AsyncClient` for thousands of calls. `async with Client()` gives you one.
+
+    Args:
+        urls: The URL of one node, or the URLs of several nodes in the order in which to try them. By default, as for
+            `collect`, it is `COLLECT_URL`, then the current context, and then `http://127.0.0.1:8700`.
+        token: The bearer token. By default it is `COLLECT_TOKEN`, and then that of the context or of
+            `collect access login`. Pass an empty string to use none of them. You need no token for a node that the same
+            user runs on this host.
+        token_file: A file with the token, in place of `token`. It is read again if a node refuses the token.
+        context: The name of a context in `~/.config/collect/contexts.toml`.
+        timeout: The seconds to wait for the response of one node. The default is 20.
+        tls: The TLS settings for `https` URLs. By default, the certificates that the system trusts are accepted.
+
+    Raises:
+        InvalidInput: `urls` is empty, or a URL, the token or the context is invalid.
+
+    Examples:
+        ```python
+        from collect_node import Client
+
+        task = {
+            "name": "orders",
+            "source": {"plugin": "csv", "path": "orders.csv"},
+            "sink": {"plugin": "jsonl", "path": "out/orders"},
+        }
+        result = Client().run(task, timeout=600)
+        print(result.state, result.records)
+        ```
+
     """
 
     def __init__(

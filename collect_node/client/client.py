@@ -95,37 +95,82 @@ Duration = str | float
 
 
 class AsyncClient(Connection):
-    """An asynchronous client for a mesh of nodes. `Connection` describes the constructor and the failover.
+    """An asyncio client, which submits, runs and controls the tasks of a mesh. Use it with `async with`.
 
-        async with AsyncClient() as client:
-            result = await client.wait(await client.submit("orders.toml"))
-            print(result.records)
+    If a node does not answer, or cannot serve a request now, the request goes to the next node. A change has the same
+    idempotency key in every attempt, so it takes effect only once. If several nodes are known, a change is retried for
+    up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a request waits as long as
+    they ask, and is repeated for up to ten minutes.
 
-    These arguments have the same meaning in all methods:
-        ref: A task: its id, a unique prefix of the id, or its name.
-        node: A node: its name, its id, or a unique prefix of the id.
-        tenant: The tenant that owns the named task, lock or permit. In a method that selects many items, it is a
-            filter. A token that belongs to a tenant does not need it.
-        if_match: The `revision` that you last read. If it has changed since, the request fails with status 412.
-        plan: Report what would happen, and change nothing.
-        yes: Accept that the call destroys data, for example rows that only the copy still has.
-        reload: Instead of starting over, read all rows again and update them by key. Other rows of the copy stay.
+    `run`, `start_run`, `wait` and `diff` learn the other nodes automatically. For other methods to fail over, pass a
+    list of URLs, or call `get_cluster` once.
 
-    Every method can raise:
-        Unconfirmed: The call would destroy data, and `yes` was not given. Nothing was changed.
-        ProblemError: The mesh refused the request, for example with status 404 for an unknown task.
-        Unreachable: No node answered.
+    Changes that other nodes have accepted in the last `X-Collect-Staleness` seconds, a header of each answer, may be
+    missing from that answer. The figure grows with the mesh, by up to a second for every five nodes.
+
+    Besides the errors that it lists, every method raises `ProblemError` if the mesh refuses the request, for example
+    with status 404 for an unknown task, and `Unreachable` if no node answers.
+
+    Args:
+        urls: The URL of one node, or the URLs of several nodes in the order in which to try them. By default, as for
+            `collect`, it is `COLLECT_URL`, then the current context, and then `http://127.0.0.1:8700`.
+        token: The bearer token. By default it is `COLLECT_TOKEN`, and then that of the context or of
+            `collect access login`. Pass an empty string to use none of them. You need no token for a node that the same
+            user runs on this host.
+        token_file: A file with the token, in place of `token`. It is read again if a node refuses the token.
+        context: The name of a context in `~/.config/collect/contexts.toml`.
+        timeout: The seconds to wait for the response of one node. The default is 20.
+        tls: The TLS settings for `https` URLs. By default, the certificates that the system trusts are accepted.
+
+    Attributes:
+        staleness (int | None): The seconds in `X-Collect-Staleness` of the last answer, or `None` if it had none.
+
+    Raises:
+        InvalidInput: `urls` is empty, or a URL, the token or the context is invalid.
+
+    Examples:
+        ```python
+        import asyncio
+
+        from collect_node import AsyncClient
+
+        async def main():
+            task = {
+                "source": {"plugin": "csv", "path": "orders.csv"},
+                "sink": {"plugin": "parquet", "path": "lake/orders"},
+            }
+            async with AsyncClient() as client:
+                tasks = await client.submit(task)
+                result = await client.wait(tasks, timeout=600)
+            print(result.state, result.records)
+
+        asyncio.run(main())
+        ```
+
     """
 
-    # ---- whole jobs
+    # ---- running tasks
 
     async def submit(
         self, task: TaskInput, *, durability: int | None = None, force: bool = False, yes: bool = False
     ) -> list[Task]:
-        """Submit a dict, a `TaskFile` or the file at a path, as `collect submit` does. Pass the result to `wait`.
+        """Submit a task without waiting for it, as `collect submit` does. Submitting a named task again runs it again.
 
-        The result has one task, unless the file has several tasks or several `sinks`. Submitting a named task again
-        starts another run. See `submit_task` for the options.
+        Args:
+            task: The content of a task file as a dict or a `TaskFile`, or the path of such a file.
+            durability: The number of disks that must hold a task before the node answers, which is 1 or 2.
+            force: Collect everything again, including ranges that were already collected.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The tasks, which you can pass to `wait`. There is only one, unless the file has several tasks or several
+            `sinks`.
+
+        Raises:
+            InvalidInput: The file cannot be read or parsed.
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         tasks: list[Task] = []
         for spec in load_tasks(task):
@@ -136,12 +181,23 @@ class AsyncClient(Connection):
         return tasks
 
     async def apply(self, task: TaskInput, *, reload: bool = False, yes: bool = False) -> list[Task]:
-        """Make the mesh match a dict, a `TaskFile` or the file at a path, as `collect task apply` does.
+        """Create a named task or change it to match a task file, as `collect task apply` does.
 
         A new task is submitted. An existing task is changed from its next run on, and no run is started.
 
+        Args:
+            task: The content of a task file as a dict or a `TaskFile`, or the path of such a file.
+            reload: If the change would make the task start over, read all rows again and update them by key instead.
+                The other rows of the copy stay.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The tasks after the change. There is only one, unless the file has several tasks or several `sinks`.
+
         Raises:
-            InvalidInput: The task has no name. No task was changed.
+            InvalidInput: The file cannot be read, or a task has no name. No task was changed.
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
 
         """
         return [after for _, after in await self._apply_tasks(task, reload=reload, yes=yes)]
@@ -181,10 +237,27 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         on_progress: runs.OnProgress | None = None,
     ) -> RunResult:
-        """Start a run, wait for exactly that run, and return its result, as `collect run TASK --wait` does.
+        """Start a run of a task, and wait for exactly that run, as `collect run TASK --wait` does.
 
-        A string is the name or id of a task. A dict, a `TaskFile` or a `Path` is applied first. See `start_run` and
-        `wait` for the other arguments and the exceptions.
+        Args:
+            task: A string is the name or the id of an existing task. A dict, a `TaskFile` or a `Path` is a named task,
+                which is first passed to `apply`.
+            timeout: The most seconds to wait. By default there is no limit.
+            check: If false, a run that has not succeeded is returned too, instead of raising `RunFailed`.
+            full_refresh: Forget the cursor, read everything, and replace the copy.
+            reload: Read all rows again, and update them by key. The other rows of the copy stay.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            tenant: The tenant of a task that is given by its name.
+            on_progress: A function that is called with the result so far, about twice a second.
+
+        Returns:
+            The state and the counts of the run.
+
+        Raises:
+            RunFailed: The run has failed, was cancelled, or has dead letters.
+            WaitTimeout: The time is up. The run continues.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         deadline = runs.compute_deadline(timeout)
         tasks = list[Task]()
@@ -216,11 +289,30 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         timeout: float | None = None,
     ) -> list[Task]:
-        """Request a run of a task, or of the task of each of its `sinks`. Pass the result to `wait`.
+        """Request a run of a task, without waiting for its end.
 
-        The run begins after any run that is in progress, and a paused task begins it when it is resumed. The options
-        are those of `collect run`. A full refresh cannot be queued, so the call waits up to `timeout` seconds for the
-        run in progress to end, and then raises WaitTimeout.
+        The run begins after any run that is in progress. A paused task begins it when it is resumed.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            full_refresh: Forget the cursor, read everything, and replace the copy.
+            reload: Read all rows again, and update them by key. The other rows of the copy stay.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            streams: Limit a full refresh to these tables.
+            targets: For a task with `[targets]`, run only those with these ids.
+            accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know.
+            accept_new: Copy the new tables and columns that a mask holds back.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            timeout: The most seconds that a full refresh waits for the run in progress, because it cannot be queued. By
+                default there is no limit.
+
+        Returns:
+            The task, or one task for each of its `sinks`. Pass them to `wait`.
+
+        Raises:
+            WaitTimeout: The time is up, and the full refresh was not started.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         options = {
             "full_refresh": full_refresh,
@@ -260,20 +352,25 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         on_progress: runs.OnProgress | None = None,
     ) -> RunResult:
-        """Wait for a run to end, and return its result. If a node fails, the wait continues through another one.
+        """Wait for a run to end. If a node fails, the wait continues through another one.
 
         Args:
-            task: What `submit` or `start_run` returned, to wait for the run that it started. Or a name or id, to wait
-                until that task ends. Of a task with a schedule, the run in progress counts, or else the last run, or
-                else the first one.
-            timeout: The longest wait in seconds. By default there is no limit.
-            check: With False, a run that did not succeed is returned too, instead of raising RunFailed.
-            tenant: The tenant of a task that is given by name.
-            on_progress: Is called with the result so far, about twice a second.
+            task: The result of `submit` or `start_run`, to wait for the run that it has started. Or a name or an id, to
+                wait until that task ends. A task with `schedule` or `after` never ends, so its run in progress counts,
+                or else its last run, or else its first one.
+            timeout: The most seconds to wait. By default there is no limit.
+            check: If false, a run that has not succeeded is returned too, instead of raising `RunFailed`.
+            tenant: The tenant of a task that is given by its name.
+            on_progress: A function that is called with the result so far, about twice a second.
+
+        Returns:
+            The state and the counts of the run. The counts of several tasks are added up.
 
         Raises:
-            RunFailed: The run failed, was cancelled, or has dead letters.
+            RunFailed: The run has failed, was cancelled, or has dead letters.
             WaitTimeout: The time is up. The run continues.
+            InvalidInput: The task runs at sites, so there is no single run to wait for.
+            Unreachable: No node has answered for a minute.
 
         """
         deadline = runs.compute_deadline(timeout)
@@ -304,7 +401,7 @@ class AsyncClient(Connection):
             async with asyncio.timeout(runs.GRACE_PERIOD):
                 await self.get_cluster()
 
-    # ---- submitting tasks
+    # ---- submitting and checking tasks
 
     async def submit_task(
         self,
@@ -315,17 +412,22 @@ class AsyncClient(Connection):
         yes: bool = False,
         key: str | None = None,
     ) -> Task:
-        """Create a task, and return without waiting for it. Submitting a named task again starts another run.
+        """Submit a task that has a single `sink`, without waiting. Submitting a named task again runs it again.
 
         Args:
             spec: The content of a task file, as a dict.
-            durability: How many disks must hold the task before the node answers: 1 or 2.
+            durability: The number of disks that must hold a task before the node answers, which is 1 or 2.
             force: Collect everything again, including ranges that were already collected.
-            yes: Accept that the task starts over, and replaces rows that only its copy still has.
-            key: An idempotency key. Repeating the call with the same key returns the same task.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            key: An idempotency key. Repeating the call with the same key creates nothing new, and returns the same
+                result.
+
+        Returns:
+            The task, which you can pass to `wait`.
 
         Raises:
-            ProblemError: With status 422 if the spec is invalid. `problem.errors` lists every error.
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
 
         """
         query: Query = {"durability": durability, "force": force, "yes": yes}
@@ -340,7 +442,24 @@ class AsyncClient(Connection):
         yes: bool = False,
         key: str | None = None,
     ) -> list[Task]:
-        """Create one task, named NAME.SINK, for each of the `sinks` of a spec. See `submit_task` for the arguments."""
+        """Submit a task file that has several `sinks`, without waiting for it.
+
+        Args:
+            spec: The content of a task file, as a dict.
+            durability: The number of disks that must hold a task before the node answers, which is 1 or 2.
+            force: Collect everything again, including ranges that were already collected.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            key: An idempotency key. Repeating the call with the same key creates nothing new, and returns the same
+                result.
+
+        Returns:
+            One task for each sink, with the name `NAME.SINK`.
+
+        Raises:
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         query: Query = {"durability": durability, "force": force, "yes": yes}
         return await self.request("POST", "/v1/tasks", list[Task], json=spec, query=query, key=key)
 
@@ -354,13 +473,23 @@ class AsyncClient(Connection):
         yes: bool = False,
         key: str | None = None,
     ) -> BulkSubmitResult:
-        """Create many tasks in one request. `body` has one JSON spec on each line, and at most 16 MiB.
-
-        An invalid line is reported in the result and does not block the others. The tasks join `batch`, or else a new
-        batch, which the result names. See `submit_task` for the other options.
+        """Submit many tasks in one request. An invalid task does not keep the others from being created.
 
         A node gets the client's timeout once for every 500 lines, up to 30 times. If the request fails midway, a note
         on the error names the `key` with which a repeated call adds only the missing tasks.
+
+        Args:
+            body: JSON Lines with one task on each line, and at most 16 MiB in all.
+            batch: The name of the batch that the tasks join. By default a new batch is created.
+            durability: The number of disks that must hold a task before the node answers, which is 1 or 2.
+            force: Collect everything again, including ranges that were already collected.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            key: An idempotency key. Repeating the call with the same key creates nothing new, and returns the same
+                result.
+
+        Returns:
+            The ids of the tasks, the lines that were refused, and the name of the batch.
+
         """
         query: Query = {"batch": batch, "durability": durability, "force": force, "yes": yes}
         path = "/v1/tasks/bulk"
@@ -380,33 +509,68 @@ class AsyncClient(Connection):
             raise
 
     submit_batch = submit_bulk
-    """The former name of `submit_bulk`."""
+    """Internal. The former name of `submit_bulk`, which keeps working."""
 
     async def plan_task(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
-        """Report what submitting the spec would do. A spec with `sinks` gets one plan for each sink."""
+        """Check a task, and report what submitting it would do, without changing anything.
+
+        Args:
+            spec: The content of a task file, as a dict.
+            force: Plan to collect everything again, including ranges that were already collected.
+
+        Returns:
+            One plan, or one for each of the `sinks`.
+
+        Raises:
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+
+        """
         return await self.request("POST", "/v1/tasks/plan", list[SubmitPlan], json=spec, query={"force": force})
 
     async def try_task(self, spec: Any) -> dict[str, Any]:
-        """Read the first rows of a spec on a node, and store nothing. Returns the answer of `POST /v1/tasks/try`."""
+        """Read the first rows of a task's source on a node, without storing anything.
+
+        Args:
+            spec: The content of a task file, as a dict.
+
+        Returns:
+            The decoded response to `POST /v1/tasks/try`.
+
+        """
         return await self.request("POST", "/v1/tasks/try", dict[str, Any], json=spec)
 
     async def apply_task(
         self, spec: dict[str, Any], *, reload: bool = False, yes: bool = False
     ) -> tuple[Task | None, Task]:
-        """Replace the task that has the name of `spec`, or submit it. Return it before and after the change."""
+        """Replace the task that has the name of a spec, or submit the spec if there is no such task.
+
+        Args:
+            spec: The content of a task file with a `name` and a single `sink`, as a dict.
+            reload: If the change would make the task start over, read all rows again and update them by key instead.
+                The other rows of the copy stay.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            A pair of the task before the change, which is `None` if it is new, and the task after the change.
+
+        Raises:
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         if before := await self.find_task_by_spec(spec):
             spec = keep_project(spec, before.spec)
             return before, await self.replace_task(before.id, spec, if_match=before.revision, reload=reload, yes=yes)
         return None, await self.submit_task(spec, yes=yes)
 
     async def find_task_by_spec(self, spec: dict[str, Any]) -> Task | None:
-        """Return the task with the name and the tenant of `spec`, if it exists."""
+        """Internal. Return the task with the name and the tenant of `spec`, if it exists."""
         page = await self.list_tasks(name=spec["name"], tenant=spec.get("tenant", "default"))
         named = (task for task in page.items if task.name == spec["name"])
         return min(named, key=lambda task: task.superseded_by is not None, default=None)
 
     async def list_edit_losses(self, specs: Iterable[dict[str, Any]], *, reload: bool = False) -> list[Loss]:
-        """List what `apply_task` would destroy in the existing tasks with the names of these specs."""
+        """Internal. List what `apply_task` would destroy in the existing tasks with the names of these specs."""
         losses: list[Loss] = []
         for spec in specs:
             if task := await self.find_task_by_spec(spec):
@@ -415,7 +579,7 @@ class AsyncClient(Connection):
         return losses
 
     async def check_removed_sinks(self, spec: dict[str, Any], label: str = "the task file") -> list[str]:
-        """Return a warning for each sink that is no longer among the `sinks` of `spec`. Its task keeps running."""
+        """Internal. Return a warning for each sink that is no longer among the `sinks` of `spec`, but keeps running."""
         if "sinks" not in spec:
             return []
         page = await self.list_tasks(name=f"{spec['name']}.*", tenant=spec.get("tenant", "default"))
@@ -428,11 +592,29 @@ class AsyncClient(Connection):
     # ---- batches
 
     async def list_batches(self, *, tenant: str | None = None, limit: int | None = None) -> BatchList:
-        """Return up to `limit` batches, by default 50: the unfinished ones first, and then the newest."""
+        """List the batches, which are named sets of tasks that run once.
+
+        Args:
+            tenant: Only those of this tenant.
+            limit: The most batches to return. The default is 50.
+
+        Returns:
+            The status of each batch in `items`, the unfinished ones first, and then the newest.
+
+        """
         return await self._get(BatchList, "batches", tenant=tenant, limit=limit)
 
     async def get_batch(self, name: str, *, tenant: str | None = None) -> BatchStatus:
-        """Return the progress of a batch, with its failures, rejected rows and warnings by cause."""
+        """Read the progress of a batch.
+
+        Args:
+            name: The name of the batch.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            Its counts, and its failures, rejected rows and warnings by cause.
+
+        """
         return await self._get(BatchStatus, "batches", name, tenant=tenant)
 
     async def wait_for_batch(
@@ -443,10 +625,19 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         on_progress: Callable[[BatchStatus], object] | None = None,
     ) -> BatchStatus:
-        """Wait until all tasks of a batch have ended, whether they have succeeded or not, and return its status.
+        """Wait until all tasks of a batch have ended, whether or not they have succeeded.
 
-        After `timeout` seconds it returns too, with a `state` other than "finished". `on_progress` is called with the
-        status about once a second. The wait outlasts a failover or a restart.
+        The wait outlasts a failover or a restart of the nodes.
+
+        Args:
+            name: The name of the batch.
+            timeout: The most seconds to wait. By default there is no limit.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+            on_progress: A function that is called with the status, about once a second.
+
+        Returns:
+            The status of the batch. If the time is up, no error is raised, and its `state` is not `"finished"`.
+
         """
         deadline = monotonic() + (math.inf if timeout is None else timeout)
 
@@ -479,19 +670,23 @@ class AsyncClient(Connection):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> TaskPage:
-        """Return one page of the tasks that match all given filters.
+        """List one page of the tasks that match all given filters.
 
         Args:
             state: Only tasks in one of these states, such as `["running", "paused"]`.
-            tenant: Only tasks of this tenant.
-            name: Only tasks with this name. Wildcards are allowed: `shop-*`.
-            last_run: Only tasks whose last run ended in this state.
+            tenant: Only those of this tenant.
+            name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
+            last_run: Only tasks whose last run has ended in this state.
             batch: Only tasks of this batch.
-            batched: If false, only tasks that are in no batch. If true, only those that are in one.
-            error: Only tasks whose last run ended with this error: a cause of failures, or any part of the text.
-            sort: The sort key, such as "name". A leading minus reverses the order: "-records".
-            limit: The size of the page, at most 1000.
-            cursor: The field `next` of the previous page.
+            batched: If true, only tasks that are in a batch. If false, only those that are in none.
+            error: Only tasks whose last run has ended with this error. It is the `cause` of a failure, or any part of
+                the text.
+            sort: The field to sort by, such as `"name"`. A leading minus reverses the order, as in `"-records"`.
+            limit: The most items on the page, up to 1,000.
+            cursor: The `next` of the previous page. By default the first page is returned.
+
+        Returns:
+            The tasks in `items`, and the cursor of the following page in `next`.
 
         """
         filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
@@ -509,9 +704,22 @@ class AsyncClient(Connection):
         batch: str | None = None,
         error: str | None = None,
     ) -> AsyncIterator[Task]:
-        """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters.
+        """Iterate over all tasks that match all given filters, fetching them page by page.
 
-        If a part of the mesh does not answer, a warning is logged to the logger `collect_node`.
+        If a part of the mesh does not answer, its tasks are missing, and a warning is logged to the logger
+        `collect_node`.
+
+        Args:
+            state: Only tasks in one of these states, such as `["running", "paused"]`.
+            tenant: Only those of this tenant.
+            name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
+            batch: Only tasks of this batch.
+            error: Only tasks whose last run has ended with this error. It is the `cause` of a failure, or any part of
+                the text.
+
+        Yields:
+            Each task, with its latest run.
+
         """
         states = _list_strings(state)
         cursor = None
@@ -527,11 +735,30 @@ class AsyncClient(Connection):
                 return
 
     async def get_task(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> Task:
-        """Return a task, with its state and its latest run, or else the run with the id `run`."""
+        """Read the state of a task.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            run: The id of the run to include. By default it is the latest one.
+
+        Returns:
+            The task, with that run and its tables.
+
+        """
         return await self._get(Task, "tasks", ref, tenant=tenant, run=run)
 
     async def find_tasks(self, ref: str, *, tenant: str | None = None) -> list[Task]:
-        """Return the task as a list of one. If `ref` names a spec with `sinks`, return the task of each sink."""
+        """Read a task, or all tasks that a task file with several `sinks` has created.
+
+        Args:
+            ref: The name or the id of a task, or the name in a task file with `sinks`.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            A list of the one task, or of the task of each sink.
+
+        """
         try:
             return [await self.get_task(ref, tenant=tenant)]
         except ProblemError as error:
@@ -540,8 +767,19 @@ class AsyncClient(Connection):
             return [await self.get_task(name, tenant=tenant) for name in error.problem.errors[0].allowed]
 
     async def explain_task(self, ref: str, *, tenant: str | None = None) -> TaskExplanation:
-        """Explain why a task does or does not make progress."""
+        """Explain why a task does or does not make progress, as `collect why` does.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The `reasons`, with the most important first, and the nodes that cannot run the task.
+
+        """
         return await self._get(TaskExplanation, "tasks", ref, "why", tenant=tenant)
+
+    # ---- comparing a copy with its source
 
     async def diff(
         self,
@@ -557,13 +795,27 @@ class AsyncClient(Connection):
         yes: bool = False,
         on_progress: Callable[[DiffResult], object] | None = None,
     ) -> DiffResult:
-        """Compare the source of a task with its sinks, and return the result, as `collect diff` does.
+        """Compare the source of a task with its sinks, and wait for the result, as `collect diff` does.
 
-        If another comparison of the task is running, the call waits for its end first. `on_progress` is called with the
-        result so far, about twice a second. See `start_diff` for the other arguments.
+        If another comparison of the task is running, the call waits for its end first.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            quick: Compare values only where the numbers of rows differ.
+            repair: Rewrite the rows that differ.
+            streams: Compare only these tables. Wildcards are allowed.
+            rate: The most rows to read from the source, per second or as a text such as `"50000/s"`.
+            site: For a task with `sites`, the name of the only one to compare.
+            target: For a task with `[targets]`, the id of the one to compare.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            yes: Repair even if that destroys data, for example because another task has taken the sink over.
+            on_progress: A function that is called with the result so far, about twice a second.
+
+        Returns:
+            The differences in each table. Check its `state`, because differences raise no error.
 
         Raises:
-            Unconfirmed: A repair would destroy data, and `yes` is not set. The tables that it concerns are unchanged.
+            Unconfirmed: A repair would destroy data, and `yes` is false. The tables that this concerns are unchanged.
 
         """
         streams = _list_strings(streams)
@@ -615,18 +867,24 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         yes: bool = False,
     ) -> DiffResult:
-        """Start a comparison, and return without waiting for it. Pass its `run` to `get_diff`.
+        """Start to compare the source of a task with its sinks, without waiting for the result.
 
         Args:
-            ref: The task.
+            ref: The name of the task, its id, or a unique prefix of its id.
             quick: Compare values only where the numbers of rows differ.
             repair: Rewrite the rows that differ.
             streams: Compare only these tables. Wildcards are allowed.
-            rate: The most rows to read from the source, such as "50000/s".
-            site: For a task with `sites`, compare only this one.
+            rate: The most rows to read from the source, per second or as a text such as `"50000/s"`.
+            site: For a task with `sites`, the name of the only one to compare.
             target: For a task with `[targets]`, the id of the one to compare.
-            tenant: The tenant of the task.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
             yes: Repair even if that destroys data, for example because another task has taken the sink over.
+
+        Returns:
+            The comparison that has started. Pass its `run` to `get_diff`.
+
+        Raises:
+            ProblemError: With the code `"running"`, if another comparison of the task has not ended.
 
         """
         body = {"quick": quick, "repair": repair, "streams": _list_strings(streams), "rate": rate, "site": site}
@@ -639,19 +897,60 @@ class AsyncClient(Connection):
     async def get_diff(
         self, ref: str, *, run: str | None = None, summary: bool = False, tenant: str | None = None
     ) -> DiffResult:
-        """Return the latest comparison of a task, or the one with the id `run`. `summary`: without the keys of rows."""
+        """Read the progress or the result of a comparison.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            run: The id of the comparison. By default it is the latest one.
+            summary: Leave out the keys of the rows that differ.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The comparison, whose `state` is `"running"` until it has ended.
+
+        """
         return await self._get(DiffResult, "tasks", ref, "diff", run=run, summary=summary, tenant=tenant)
 
     async def cancel_diff(self, ref: str, *, tenant: str | None = None) -> DiffResult:
-        """Cancel the comparison that was last requested for a task, if it is still running."""
+        """Cancel the comparison that was last requested for a task, if it is still running.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            That comparison.
+
+        """
         return await self._change("DELETE", DiffResult, "tasks", ref, "diff", tenant=tenant)
 
+    # ---- runs, logs and dead letters
+
     async def list_runs(self, ref: str, *, tenant: str | None = None) -> list[Run]:
-        """List the runs of a task, the oldest first."""
+        """List the runs of a task.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The runs that the mesh still keeps, the oldest first.
+
+        """
         return await self._get(list[Run], "tasks", ref, "runs", tenant=tenant)
 
     async def list_shards(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> list[Shard]:
-        """List all shards of the run with the id `run`, or of the latest run."""
+        """List all shards of a run, which are the parts that nodes read in parallel.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            run: The id of the run. By default it is the latest one.
+
+        Returns:
+            Each shard with its state, its node, its position and its counts.
+
+        """
         shards: list[Shard] = []
         while True:
             page = await self._get(
@@ -669,15 +968,41 @@ class AsyncClient(Connection):
             run = shards[0].run  # a newer run may start between two pages
 
     async def preview_shards(self, ref: str) -> list[Shard]:
-        """List up to 1000 shards of the latest run, the unfinished ones first."""
+        """List some shards of a task's latest run, with a single request.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+
+        Returns:
+            Up to 1,000 shards, the unfinished ones first.
+
+        """
         return await self._get(list[Shard], "tasks", ref, "shards", by_state=True)
 
     async def get_streams(self, ref: str, *, tenant: str | None = None) -> list[StreamDetail]:
-        """Return the tables of a task with their freshness, their rows and their schema changes."""
+        """Read the state of each table of a task, over all its runs.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            Each table with its freshness, its number of rows, its columns and its schema changes.
+
+        """
         return await self._get(list[StreamDetail], "tasks", ref, "streams", tenant=tenant)
 
     async def get_coverage(self, ref: str, *, tenant: str | None = None) -> Coverage:
-        """Return the cursor of a task, and the ranges that are collected, missing, or collected twice."""
+        """Read how much of its source an incremental task or a range task has collected.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The cursor, and the ranges that are collected, missing, or collected twice.
+
+        """
         return await self._get(Coverage, "tasks", ref, "coverage", tenant=tenant)
 
     async def get_task_log(
@@ -689,29 +1014,76 @@ class AsyncClient(Connection):
         run: str | None = None,
         since: str | None = None,
     ) -> list[LogEntry]:
-        """Return the latest changes, runs and handovers of a task, the newest first.
+        """Read the log of a task, which has its latest changes, runs and handovers between nodes.
 
-        With `full`, the log also has errors, warnings, and the output of plugins, programs and functions on all nodes.
-        `run`: only this run, by its id or "last". `since`: an age such as "2h", or a time in ISO 8601.
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            full: Also include errors, warnings, and the output of plugins, programs and functions on all nodes.
+            run: Only entries of the run with this id, or of the last run with `"last"`.
+            since: Only entries after this time, which is an age such as `"2h"` or an ISO 8601 timestamp.
+
+        Returns:
+            The entries, the newest first.
+
         """
         return await self._get(list[LogEntry], "tasks", ref, "log", tenant=tenant, full=full, run=run, since=since)
 
     async def get_report(self, ref: str, *, tenant: str | None = None, run: str | None = None) -> RunReport:
-        """Report where the time of a run went, and its errors by cause. `run`: its id; by default the latest run."""
+        """Report where the time of a run went.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            run: The id of the run. By default it is the latest one.
+
+        Returns:
+            The seconds by stage and by node, the slowest shards, and the errors by cause.
+
+        """
         return await self._get(RunReport, "tasks", ref, "report", tenant=tenant, run=run)
 
     async def list_errors(self, ref: str, *, tenant: str | None = None) -> list[ErrorEntry]:
-        """List the failed attempts of a task's shards, and its dead letters grouped by cause."""
+        """List the errors of a task.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The failed attempts of its shards, and one entry for each group of equal dead letters.
+
+        """
         return await self._get(list[ErrorEntry], "tasks", ref, "errors", tenant=tenant)
 
     async def list_dead_letters(
         self, ref: str, *, tenant: str | None = None, cursor: str | None = None, limit: int = 1000
     ) -> DeadLetterPage:
-        """Return up to `limit` rejected rows of a task. `cursor` is the field `next` of the previous page."""
+        """List one page of the dead letters of a task, which are the rows that it has rejected.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            cursor: The `next` of the previous page. By default the first page is returned.
+            limit: The most dead letters on the page.
+
+        Returns:
+            The dead letters in `items`, and the cursor of the following page in `next`.
+
+        """
         return await self._get(DeadLetterPage, "tasks", ref, "dead-letters", tenant=tenant, cursor=cursor, limit=limit)
 
     async def group_dead_letters(self, ref: str, *, tenant: str | None = None) -> list[DeadLetterGroup]:
-        """Group the dead letters of a task by table, column and cause, the largest group first."""
+        """Group the dead letters of a task by table, column and cause.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The groups with their counts and some examples, the largest group first.
+
+        """
         return await self._get(list[DeadLetterGroup], "tasks", ref, "dead-letters", "causes", tenant=tenant)
 
     async def list_streams(
@@ -722,13 +1094,16 @@ class AsyncClient(Connection):
         limit: int | None = None,
         cursor: str | None = None,
     ) -> StreamPage:
-        """Return one page of the tables of all tasks, those with problems first.
+        """List one page of the tables of all tasks, those with problems first.
 
         Args:
-            search: Words that must all occur in the name of the table, of its task, its source or its sinks.
-            tenant: Only tables of this tenant.
-            limit: The size of the page, at most 1000.
-            cursor: The field `next` of the previous page.
+            search: Words that must all occur in the name of the table, of its task, of its source or of its sinks.
+            tenant: Only those of this tenant.
+            limit: The most items on the page, up to 1,000.
+            cursor: The `next` of the previous page. By default the first page is returned.
+
+        Returns:
+            The tables in `items`, and the cursor of the following page in `next`.
 
         """
         return await self._get(StreamPage, "streams", search=search, tenant=tenant, limit=limit, cursor=cursor)
@@ -744,25 +1119,57 @@ class AsyncClient(Connection):
         limit: int = 1000,
         cursor: str | None = None,
     ) -> TargetPage:
-        """Return one page of the targets of a task: problems first, or with `sort="id"` by id.
+        """List one page of the targets of a task that has `[targets]`.
 
-        `search` is a part of the id. `cursor` is the field `next` of the previous page.
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            state: Only targets in this state, which is `"failed"`, `"missing"`, `"pending"` or `"succeeded"`.
+            search: Only targets whose id contains this text.
+            sort: `"state"` puts those with problems first, and `"id"` sorts by id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            limit: The most targets on the page.
+            cursor: The `next` of the previous page. By default the first page is returned.
+
+        Returns:
+            The targets in `items`, and the cursor of the following page in `next`.
+
         """
         query: Query = {"state": state, "search": search, "sort": sort, "limit": limit, "cursor": cursor}
         return await self._get(TargetPage, "tasks", ref, "targets", tenant=tenant, **query)
 
     async def format_task(self, spec: Mapping[str, Any]) -> str:
-        """Return the `spec` of a task as the text of a task file, without the addresses that the node has added."""
+        """Turn the spec of a task back into a task file.
+
+        Args:
+            spec: The `spec` of a `Task`.
+
+        Returns:
+            The text in TOML, without the addresses that the node has added.
+
+        """
         return str((await self.request("POST", "/v1/tasks/format", dict[str, Any], json=spec))["toml"])
 
     async def summarize_failures(self) -> FailureSummary:
-        """Group the 1000 most recently failed tasks by the cause of their failure."""
+        """Group the 1,000 tasks that have failed most recently by the cause of their failure.
+
+        Returns:
+            The causes in `groups`, the most common first, each with its tasks.
+
+        """
         return await self._get(FailureSummary, "failures")
 
     async def export_records(
         self, ref: str, file: Path | str, *, tenant: str | None = None, stream: str | None = None
     ) -> None:
-        """Write the published rows of a task, or of one `stream`, to `file`. The file is overwritten."""
+        """Download the published rows of a task whose sink writes files, as `collect task export` does.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            file: The local file to write. It is overwritten if it exists.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            stream: The table to download, if the task has several.
+
+        """
         await self.download_file(
             _build_path("tasks", ref, "export"), Path(file), query={"tenant": tenant, "stream": stream}
         )
@@ -780,22 +1187,28 @@ class AsyncClient(Connection):
         site: str | None = None,
         yes: bool = False,
     ) -> Task:
-        """Apply an action to a task, for example `control_task("orders", "run", {"full_refresh": True})`.
+        """Run, pause, resume, retry, cancel or delete a task, as in `control_task("orders", "pause")`.
 
         Args:
-            ref: The task.
-            action: "run", "pause", "resume", "retry", "cancel" or "delete". "cancel" also ends the task's schedule;
-                `cancel_run` does not.
-            arguments: The options of the action, as in the command of the same name. "run" takes `full_refresh` or
-                `accept_sink`. "retry" takes the keys of a task's `[retry]` table, and replays dead letters if you
+            ref: The name of the task, its id, or a unique prefix of its id.
+            action: `"run"`, `"pause"`, `"resume"`, `"retry"`, `"cancel"` or `"delete"`. Unlike `cancel_run`, `"cancel"`
+                also ends the schedule of the task.
+            arguments: The options of the action, as in the command of the same name. `"run"` takes `full_refresh` or
+                `accept_sink`. `"retry"` takes the keys of a task's `[retry]` table, and replays dead letters if you
                 give `dead_letters`, `codes`, `ids` or `letters`.
-            tenant: The tenant of the task.
-            if_match: The expected revision of the task.
-            site: For a task with `sites`: run, pause, resume or retry it only at this site.
-            yes: Accept that the action destroys data.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            if_match: The `revision` of the task that you last read. If it has changed since, the request fails with
+                status 412.
+            site: For a task with `sites`, run, pause, resume or retry it only at the site with this name.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The task after the action, or as it was if it is deleted.
 
         Raises:
-            ProblemError: With status 409 if the state of the task does not allow the action.
+            ProblemError: With status 409, if the state of the task does not allow the action.
+            InvalidInput: The action is `"delete"`, and `site` is given.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
 
         """
         if action == "delete":
@@ -806,10 +1219,18 @@ class AsyncClient(Connection):
         return await self._change("POST", Task, "tasks", ref, action, tenant=tenant, **options)
 
     async def cancel_run(self, ref: str, run: str | None = None, *, tenant: str | None = None) -> Task:
-        """Cancel the run with this id, by default the one in progress. The task keeps its schedule.
+        """Cancel one run of a task. The task keeps its schedule.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            run: The id of the run. By default it is the one in progress.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The task after the change.
 
         Raises:
-            ProblemError: With status 409 if there is no such run, or it has ended otherwise.
+            ProblemError: With status 409, if there is no such run, or if it has already ended in another way.
 
         """
         return await self.control_task(ref, "cancel-run", {"run": run}, tenant=tenant)
@@ -829,13 +1250,30 @@ class AsyncClient(Connection):
         yes: bool = False,
         on_warning: Callable[[str], None] = lambda _: None,
     ) -> int:
-        """Apply an action of `control_task` to all tasks that match the filters of `list_tasks`. Return their number.
+        """Apply an action to all tasks that match all given filters.
 
-        The further action "prioritize" takes `{"priority": 9}`. "retry" of a `batch` takes only its failed tasks,
-        unless you give a `state`.
+        Args:
+            action: One of the actions of `control_task`, or `"prioritize"`. A `"retry"` of a batch takes only its
+                failed and partial tasks, unless you give a `state`.
+            arguments: The options of the action. `"prioritize"` takes a priority, as in `{"priority": 9}`.
+            state: Only tasks in one of these states, such as `["running", "paused"]`.
+            tenant: Only those of this tenant.
+            name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
+            last_run: Only tasks whose last run has ended in this state.
+            batch: Only tasks of this batch.
+            error: Only tasks whose last run has ended with this error. It is the `cause` of a failure, or any part of
+                the text.
+            all: Must be true if you give no filter, so that a forgotten filter cannot affect every task.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+            on_warning: A function that is called with each warning, for example about a replication slot that could not
+                be dropped.
 
-        Without a filter you must pass `all=True`, so that a forgotten filter cannot affect every task. `on_warning` is
-        called with each warning, for example about a replication slot that could not be dropped.
+        Returns:
+            The number of tasks to which the action was applied.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         query: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
         query = {**query, "batch": batch, "error": error}
@@ -849,10 +1287,20 @@ class AsyncClient(Connection):
     async def control_tenant(
         self, tenant: str, action: str, *, on_warning: Callable[[str], None] = lambda _: None
     ) -> int:
-        """Run, pause, resume, retry or cancel all tasks of a tenant. Return their number.
+        """Apply an action to all tasks of a tenant.
 
         A pause also holds back the tasks that are submitted later. A resume leaves a task paused if it has a pause of
-        its own. `on_warning` is called with each warning, for example about a node that has not confirmed the pause.
+        its own.
+
+        Args:
+            tenant: The name of the tenant.
+            action: `"run"`, `"pause"`, `"resume"`, `"retry"` or `"cancel"`.
+            on_warning: A function that is called with each warning, for example about a node that has not confirmed the
+                pause.
+
+        Returns:
+            The number of tasks to which the action was applied.
+
         """
         answer = await self._change("POST", MatchCount, "tenants", tenant, action, json={})
         for warning in answer.warnings:
@@ -862,11 +1310,35 @@ class AsyncClient(Connection):
     async def update_task(
         self, ref: str, changes: dict[str, Any], *, tenant: str | None = None, if_match: int | None = None
     ) -> Task:
-        """Change `priority`, `limits` or `retry` of a task, even while it runs: `{"limits": {"rate": "50/s"}}`."""
+        """Change the priority, the limits or the retry policy of a task, even while it runs.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            changes: New values for `priority`, `limits` or `retry`, such as `{"limits": {"rate": "50/s"}}`.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            if_match: The `revision` of the task that you last read. If it has changed since, the request fails with
+                status 412.
+
+        Returns:
+            The task after the change.
+
+        """
         return await self._change("PATCH", Task, "tasks", ref, tenant=tenant, json=changes, if_match=if_match)
 
     async def plan_edit(self, ref: str, spec: Any, *, tenant: str | None = None, reload: bool = False) -> EditPlan:
-        """Report what `replace_task` would do with this spec, without changing the task."""
+        """Report what `replace_task` would do, without changing the task.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            spec: The content of the new task file, as a dict.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            reload: If the change would make the task start over, read all rows again and update them by key instead.
+                The other rows of the copy stay.
+
+        Returns:
+            The values that would change, whether the task would start over, and the data that would be lost.
+
+        """
         query: Query = {"reload": reload}
         return await self._change("POST", EditPlan, "tasks", ref, "plan", tenant=tenant, json=spec, query=query)
 
@@ -880,9 +1352,27 @@ class AsyncClient(Connection):
         reload: bool = False,
         yes: bool = False,
     ) -> Task:
-        """Replace the whole spec of a task. The new spec applies from the next run.
+        """Replace the whole definition of a task, from its next run on.
 
         A task with change data capture begins that run at once.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            spec: The content of the new task file, as a dict.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            if_match: The `revision` of the task that you last read. If it has changed since, the request fails with
+                status 412.
+            reload: If the change would make the task start over, read all rows again and update them by key instead.
+                The other rows of the copy stay.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The task after the change.
+
+        Raises:
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         query: Query = {"reload": reload, "yes": yes}
         return await self._change("PUT", Task, "tasks", ref, tenant=tenant, json=spec, if_match=if_match, query=query)
@@ -896,9 +1386,22 @@ class AsyncClient(Connection):
         keep_slot: bool = False,
         yes: bool = False,
     ) -> Task:
-        """Delete a task and its history, and return it as it was. Its published rows stay in the sink.
+        """Delete a task and its history. Its published rows stay in the sink.
 
-        Without `keep_slot`, its staging tables and replication slot are dropped. A remaining slot causes a warning.
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            if_match: The `revision` of the task that you last read. If it has changed since, the request fails with
+                status 412.
+            keep_slot: Keep its replication slot and its staging tables. By default they are dropped.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The task as it was. Its `warnings` say if a replication slot remains.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         return await self._change(
             "DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match, query={"keep_slot": keep_slot, "yes": yes}
@@ -907,25 +1410,69 @@ class AsyncClient(Connection):
     async def set_cursor(
         self, ref: str, cursor: Any = None, *, streams: Mapping[str, Any] | None = None, tenant: str | None = None
     ) -> Task:
-        """Move the cursor of an incremental task. Its next run continues from that value.
+        """Move the cursor of an incremental task, so that its next run continues from another value.
 
-        For a task with several tables, give `streams` instead, such as `{"orders": 1200}`. Others keep their cursors.
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            cursor: The new value of the cursor field, as a JSON value.
+            streams: For a task with several tables, the new cursors by table in place of `cursor`, such as
+                `{"orders": 1200}`. The other tables keep theirs.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The task after the change.
+
         """
         body = {"streams": dict(streams)} if streams else {"cursor": cursor}
         return await self._change("PUT", Task, "tasks", ref, "state", json=body, tenant=tenant)
 
     async def reset_state(self, ref: str, *, tenant: str | None = None, yes: bool = False) -> Task:
-        """Make a task forget its cursor and coverage. Its next run collects everything and replaces the result."""
+        """Make a task forget its cursor and its collected ranges, so that its next run replaces the whole copy.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            yes: Accept that the call destroys data, such as rows that only the copy still has.
+
+        Returns:
+            The task after the change.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         return await self._change("DELETE", Task, "tasks", ref, "state", tenant=tenant, query={"yes": yes})
 
     async def mark_run_normal(
         self, ref: str, *, run: str | None = None, undo: bool = False, tenant: str | None = None
     ) -> Task:
-        """Accept the run with the id `run`, or the last unusual run, so that similar runs raise no anomaly alert."""
+        """Accept an unusual run as normal, so that similar runs raise no anomaly alert.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            run: The id of the run. By default it is the last unusual one.
+            undo: Take the mark back.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The task after the change.
+
+        """
         return await self.control_task(ref, "normal", {"run": run, "undo": undo}, tenant=tenant)
 
     async def backfill_task(self, ref: str, start: Any, end: Any, *, tenant: str | None = None) -> Task:
-        """Start a run of a range task that collects what is missing from `start` up to, but not including, `end`."""
+        """Start a run of a range task that collects whatever is still missing between two bounds.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            start: The lower bound, which is included, such as `"2024-01-01"` or a number.
+            end: The upper bound, which is not included.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The task after the request.
+
+        """
         return await self.control_task(ref, "backfill", {"from": start, "to": end}, tenant=tenant)
 
     async def discard_dead_letters(
@@ -937,7 +1484,22 @@ class AsyncClient(Connection):
         ids: Iterable[str] | None = None,
         yes: bool = False,
     ) -> Task:
-        """Delete dead letters of a task without delivering them: all, or those with this `cause` or these `ids`."""
+        """Delete dead letters of a task without delivering them. By default all of them are deleted.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            cause: Only those with this `cause`, as `group_dead_letters` gives it.
+            ids: Only those with these ids. An empty list selects none.
+            yes: Accept that these rows are lost.
+
+        Returns:
+            The task after the change.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         listed = None
         if ids is not None:
             listed = ",".join(_list_strings(ids)) or ","  # an empty list must select none, and not all
@@ -957,16 +1519,24 @@ class AsyncClient(Connection):
         replace: bool = False,
         yes: bool = False,
     ) -> SiteInvitation:
-        """Add a site, and return the one-time token with which it joins.
+        """Add a site, which is a computer that runs tasks behind a firewall, and delivers their rows to the mesh.
 
         Args:
             name: The name of the site, which sinks get in the column `_site`.
-            labels: Select its tasks. A site that is added again keeps its labels unless you give others.
+            labels: The labels by which tasks select the site. A site that is added again keeps its labels, unless you
+                give others.
             tenant: The tenant whose tasks it runs.
-            expires: How long the token is valid. By default 7 days.
-            urls: The HTTPS addresses that the site dials, if they are not those of the nodes.
-            replace: Issue a token although the site has joined, for a new computer. The old one is refused at once.
-            yes: With `replace`: accept that the old computer cannot deliver its backlog.
+            expires: How long the token is valid, in seconds or as a text such as `"12h"`. The default is 7 days.
+            urls: The HTTPS addresses to which the site connects, if they are not those of the nodes.
+            replace: Issue a token for a new computer, although the site has already joined. The old computer is refused
+                at once.
+            yes: With `replace`, accept that the old computer cannot deliver its backlog.
+
+        Returns:
+            The invitation, with the token that lets the site join once.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
 
         """
         body = {"name": name, "labels": None if labels is None else dict(labels), "tenant": tenant, "expires": expires}
@@ -976,39 +1546,87 @@ class AsyncClient(Connection):
     async def list_sites(
         self, *, task: str | None = None, label: Mapping[str, str] | Iterable[str] = (), tenant: str | None = None
     ) -> list[Site]:
-        """List the sites, by name.
+        """List the sites that match all given filters.
 
-        `task`: only the sites that run this task, each with only that task. `label`: only the sites that have all these
-        labels, given as a dictionary or as "KEY=VALUE".
+        Args:
+            task: Only sites that run this task. Each of them then lists only this task.
+            label: Only sites that have all these labels, given as a dict or as texts in the form `KEY=VALUE`.
+            tenant: Only those of this tenant.
+
+        Returns:
+            The sites, ordered by name.
+
         """
         pairs = [f"{key}={value}" for key, value in label.items()] if isinstance(label, Mapping) else label
         return await self._get(list[Site], "sites", task=task, label=_list_strings(pairs), tenant=tenant)
 
     async def get_site(self, name: str) -> Site:
-        """Get a site, with the state of each of its tasks."""
+        """Read the state of one site.
+
+        Args:
+            name: The name of the site.
+
+        Returns:
+            The site, with the state of each of its tasks.
+
+        """
         return await self._get(Site, "sites", name)
 
     async def relabel_site(self, name: str, labels: Mapping[str, str | None], *, yes: bool = False) -> Site:
-        """Set labels of a site; None removes a label. The site starts and stops tasks accordingly."""
+        """Change labels of a site, which then starts and stops tasks accordingly.
+
+        Args:
+            name: The name of the site.
+            labels: The new value of each label that changes. `None` removes a label.
+            yes: Accept that the change destroys data, such as the backlog of a task that stops.
+
+        Returns:
+            The site after the change.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         return await self._change("PATCH", Site, "sites", name, json={"labels": dict(labels)}, query={"yes": yes})
 
     async def revoke_site(self, name: str, *, yes: bool = False) -> Site:
-        """Refuse a site's token and credential from now on. The rows that it has delivered stay."""
+        """Refuse the token and the credential of a site from now on. The rows that it has delivered stay.
+
+        Args:
+            name: The name of the site.
+            yes: Accept that the site cannot deliver its backlog.
+
+        Returns:
+            The revoked site.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         return await self._change("DELETE", Site, "sites", name, query={"yes": yes})
 
     # ---- nodes
 
     async def get_cluster(self) -> Cluster:
-        """Return the nodes and the load of the mesh. From now on, the client can fail over to all of these nodes."""
+        """Read the state of the mesh. From then on, the client can fail over to all its live nodes.
+
+        Returns:
+            The nodes and their load.
+
+        """
         cluster = await self._get(Cluster, "cluster")
         self._add_nodes(cluster.nodes)
         return cluster
 
     async def get_overview(self, *, timeout: float | None = None) -> MeshOverview:
-        """Return the same as `get_cluster`, and also the recent throughput and the problems of tasks.
+        """Read the state of the mesh for a dashboard. From then on, the client can fail over to all its live nodes.
 
         Args:
-            timeout: Seconds to wait for one node before the next is asked. By default, the timeout of the client.
+            timeout: The seconds to wait for one node before the next is asked. By default it is the timeout of the
+                client.
+
+        Returns:
+            The nodes and their load, the recent throughput, and the problems of tasks.
 
         """
         overview = await self.request("GET", "/v1/overview", MeshOverview, timeout=timeout or self._timeout)
@@ -1016,65 +1634,168 @@ class AsyncClient(Connection):
         return overview
 
     async def get_history(self, span: Literal["hour", "day", "month"] = "hour", *, by_node: bool = False) -> History:
-        """Return the rows, bytes and runs per second of each region. With `by_node`, also the rows of each node."""
+        """Read the past throughput of the mesh.
+
+        Args:
+            span: How far to look back.
+            by_node: Also give the rows per second of each node.
+
+        Returns:
+            The rows, bytes and runs per second of each region, over time.
+
+        """
         return await self._get(History, "history", span=span, by_node=by_node)
 
     async def list_placements(self) -> list[NodePlacement]:
-        """List the work of each live node, where it would move if the node died, and what came from dead nodes."""
+        """List how the work is spread over the live nodes.
+
+        Returns:
+            For each node, its work, where that would move if the node died, and what it has taken over from dead nodes.
+
+        """
         return await self._get(list[NodePlacement], "placement")
 
     async def get_node_health(self) -> Health:
-        """Return the health of the node that answers."""
+        """Check the health of one node, which is the first of `urls` that answers.
+
+        Returns:
+            The response of that node to `GET /healthz`.
+
+        """
         return await self.request("GET", "/healthz", Health)
 
     async def diagnose_nodes(self) -> list[Diagnosis]:
-        """Check the ports, clocks, disks and versions of all live nodes."""
+        """Check the ports, clocks, disks and versions of all live nodes, as `collect doctor` does.
+
+        Returns:
+            One finding for each check, whose `state` is `"good"`, `"warning"` or `"problem"`.
+
+        """
         return await self._get(list[Diagnosis], "doctor")
 
     async def control_node(self, node: str, action: str) -> Node:
-        """Apply "pause" or "resume" to a node. A paused node runs no shards, but still stores tasks."""
+        """Pause or resume a node. A paused node runs no shards, but still stores tasks.
+
+        Args:
+            node: The name of the node, its id, or a unique prefix of its id.
+            action: `"pause"` or `"resume"`.
+
+        Returns:
+            The node after the change.
+
+        """
         return await self._change("POST", Node, "nodes", node, action, json={})
 
     async def drain_node(self, node: str, *, cancel: bool = False) -> Node:
-        """Start moving all work and data away from a node, so that it can be stopped. `cancel` undoes this."""
+        """Start to move all work and data away from a node, so that it can be stopped.
+
+        Args:
+            node: The name of the node, its id, or a unique prefix of its id.
+            cancel: Stop draining, and let the node take work again.
+
+        Returns:
+            The node. The call does not wait until it is drained.
+
+        """
         return await self._change("POST", Node, "nodes", node, "drain", json={"cancel": cancel})
 
     async def list_node_dependents(self, node_id: str) -> NodeDependents:
-        """List the tasks that no other node can run, for example because they need the files or secrets of this one."""
+        """List the tasks that only one node can run, for example because they need its files or its secrets.
+
+        Args:
+            node_id: The id of the node.
+
+        Returns:
+            The tasks that would have no node without it.
+
+        """
         return await self._get(NodeDependents, "nodes", node_id, "dependents")
 
     async def forget_node(self, node: str) -> Node:
-        """Give up on a dead node, so that other nodes replace its copies of the data at once."""
+        """Give up on a dead node, so that other nodes replace its replicas of the data at once.
+
+        Args:
+            node: The name of the node, its id, or a unique prefix of its id.
+
+        Returns:
+            The node that was forgotten.
+
+        """
         return await self._change("DELETE", Node, "nodes", node)
 
     async def revoke_node(self, node: str, *, keep_key: bool = False) -> Revocation:
-        """Ban a node from the mesh. The key of the mesh is rotated too, unless you pass `keep_key`."""
+        """Ban a node from the mesh, and rotate the key of the mesh.
+
+        Args:
+            node: The name of the node, its id, or a unique prefix of its id.
+            keep_key: Do not rotate the key.
+
+        Returns:
+            The record of the ban.
+
+        """
         return await self._change("POST", Revocation, "nodes", node, "revoke", json={"keep_key": keep_key})
 
     async def readmit_node(self, node: str) -> Revocation:
-        """Allow a revoked node to join again."""
+        """Allow a revoked node to join the mesh again.
+
+        Args:
+            node: The name of the node, its id, or a unique prefix of its id.
+
+        Returns:
+            The record of the ban that was lifted.
+
+        """
         return await self._change("POST", Revocation, "nodes", node, "readmit", json={})
 
     async def list_revoked_nodes(self) -> list[Revocation]:
-        """List the nodes that are banned from the mesh."""
+        """List the nodes that are banned from the mesh.
+
+        Returns:
+            The record of each ban.
+
+        """
         return await self._get(list[Revocation], "revocations")
 
     async def list_plugins(self) -> list[dict[str, Any]]:
-        """List the plugins of the mesh, each with the JSON Schema of its options."""
+        """List the sources, sinks and transforms of the mesh.
+
+        Returns:
+            One dict for each plugin, as in the response to `GET /v1/plugins`, with the JSON Schema of its options.
+
+        """
         return await self._get(list[dict[str, Any]], "plugins")
 
     async def get_openapi(self) -> dict[str, Any]:
-        """Return the OpenAPI description of the HTTP API."""
+        """Read the description of the HTTP API, which includes the fields of all results.
+
+        Returns:
+            The decoded OpenAPI document.
+
+        """
         return await self.request("GET", "/openapi.json", dict[str, Any])
 
     # ---- settings and tenants
 
     async def list_settings(self) -> SettingList:
-        """List all settings of the mesh, and the revision that each node applies."""
+        """List all settings of the mesh.
+
+        Returns:
+            Their values, and the revision that each node applies.
+
+        """
         return await self._get(SettingList, "config")
 
     async def get_setting(self, key: str) -> SettingValue:
-        """Return the value, the default and the description of one setting."""
+        """Read one setting of the mesh.
+
+        Args:
+            key: The name of the setting, such as `"limits.concurrency"`.
+
+        Returns:
+            Its value, its default and its description.
+
+        """
         return await self._get(SettingValue, "config", key)
 
     async def change_settings(
@@ -1088,10 +1809,14 @@ class AsyncClient(Connection):
         """Change settings on all nodes. If one value is invalid, nothing changes.
 
         Args:
-            changes: The new values by key, such as `{"limits.concurrency": 4}`. None restores the default.
-            expires: Undo the change after this time.
-            plan: Only check the change.
-            if_match: The expected revision of the settings.
+            changes: The new values by key, such as `{"limits.concurrency": 4}`. `None` restores the default.
+            expires: Undo the change after this time, in seconds or as a text such as `"10m"`. By default it stays.
+            plan: Only report what would happen, and change nothing.
+            if_match: The revision of the settings that you last read. If it has changed since, the request fails with
+                status 412.
+
+        Returns:
+            The new revision of the settings, with its changes.
 
         """
         body = {"changes": changes, "expires": expires}
@@ -1102,7 +1827,18 @@ class AsyncClient(Connection):
     async def roll_back_settings(
         self, revision: int, *, plan: bool = False, if_match: int | None = None
     ) -> SettingRevision:
-        """Restore all settings to their values at `revision`. Revision 0 stands for the defaults."""
+        """Restore all settings to the values that they had at an earlier revision.
+
+        Args:
+            revision: The number of that revision. 0 stands for the defaults.
+            plan: Only report what would happen, and change nothing.
+            if_match: The revision of the settings that you last read. If it has changed since, the request fails with
+                status 412.
+
+        Returns:
+            The new revision of the settings, with its changes.
+
+        """
         body = {"revision": revision}
         return await self.request(
             "POST",
@@ -1114,45 +1850,100 @@ class AsyncClient(Connection):
         )
 
     async def list_setting_revisions(self, key: str | None = None) -> list[SettingRevision]:
-        """List the last 100 revisions of the settings, the newest first. With `key`, only those that changed it."""
+        """List the last 100 revisions of the settings.
+
+        Args:
+            key: Only revisions that have changed this setting.
+
+        Returns:
+            The revisions, the newest first.
+
+        """
         return await self._get(list[SettingRevision], "config", "history", key=key)
 
     async def list_tenants(self) -> list[Tenant]:
-        """List all tenants, with their quotas and usage."""
+        """List all tenants.
+
+        Returns:
+            Each tenant with its quotas and its usage.
+
+        """
         return await self._get(list[Tenant], "tenants")
 
     async def get_tenant(self, name: str) -> Tenant:
-        """Return one tenant, with its quotas and usage."""
+        """Read one tenant.
+
+        Args:
+            name: The name of the tenant.
+
+        Returns:
+            The tenant with its quotas and its usage.
+
+        """
         return await self._get(Tenant, "tenants", name)
 
     async def create_tenant(self, name: str, policy: Mapping[str, Any]) -> Tenant:
-        """Create a tenant. `policy` has fields of `TenantPolicy`, such as `{"weight": 3, "storage": "50GB"}`."""
+        """Create a tenant, which has its own tasks, secrets and quotas.
+
+        Args:
+            name: The name of the tenant.
+            policy: Its quotas and permissions, such as `{"weight": 3, "storage": "50GB"}`. The keys are the fields of
+                `collect_node.schema.access.TenantPolicy`.
+
+        Returns:
+            The new tenant.
+
+        """
         return await self._change("POST", Tenant, "tenants", name, json=policy)
 
     async def update_tenant(self, name: str, changes: Mapping[str, Any]) -> Tenant:
-        """Change the given fields of a tenant's `TenantPolicy`. The value None removes a quota."""
+        """Change some quotas or permissions of a tenant.
+
+        Args:
+            name: The name of the tenant.
+            changes: The new values, with the same keys as in `create_tenant`. `None` removes a quota.
+
+        Returns:
+            The tenant after the change.
+
+        """
         return await self._change("PATCH", Tenant, "tenants", name, json=changes)
 
     async def delete_tenant(self, name: str, *, yes: bool = False) -> Tenant:
-        """Delete a tenant that has no tasks, with all that it owns. Without `yes`, raises Unconfirmed."""
+        """Delete a tenant that has no tasks, together with all that it owns.
+
+        Args:
+            name: The name of the tenant.
+            yes: Confirm the deletion.
+
+        Returns:
+            The tenant that was deleted.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         return await self._change("DELETE", Tenant, "tenants", name, query={"yes": yes})
 
-    # ---- locks and shared limits
+    # ---- locks, conflicts and shared limits
 
     async def acquire_lock(
         self, name: str, *, ttl: float = 30.0, holder: str = "", token: int | None = None, tenant: str | None = None
     ) -> Lock:
-        """Acquire a mesh-wide lock without waiting for it, or renew a lock that you hold.
+        """Acquire a lock of the whole mesh without waiting for it, or renew a lock that you hold.
 
         Args:
             name: The name of the lock.
-            ttl: Seconds until the lock expires, unless you renew it.
+            ttl: The seconds until the lock expires, unless you renew it.
             holder: A description of you, which other clients see.
             token: To renew the lock, the `token` that you got when you acquired it.
-            tenant: The tenant of the lock.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The lock, with the `token` that renews and releases it.
 
         Raises:
-            ProblemError: With status 409 if another client holds the lock, or if the renewal came too late.
+            ProblemError: With status 409, if another client holds the lock, or if the renewal came too late.
 
         """
         body: dict[str, Any] = {"ttl": ttl, "holder": holder}
@@ -1161,93 +1952,217 @@ class AsyncClient(Connection):
         return await self._change("PUT", Lock, "locks", name, json=body, tenant=tenant)
 
     async def get_lock(self, name: str, *, tenant: str | None = None) -> Lock:
-        """Return whether a lock is held, and by whom."""
+        """Read the state of a lock.
+
+        Args:
+            name: The name of the lock.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            Whether the lock is held, and by whom.
+
+        """
         return await self._get(Lock, "locks", name, tenant=tenant)
 
     async def release_lock(self, name: str, token: int, *, tenant: str | None = None) -> Lock:
-        """Release a lock. `token` is the one that `acquire_lock` returned."""
+        """Release a lock that you hold.
+
+        Args:
+            name: The name of the lock.
+            token: The `token` that `acquire_lock` has returned.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The lock after its release.
+
+        """
         return await self._change("DELETE", Lock, "locks", name, tenant=tenant, query={"token": token})
 
     async def list_conflicts(self) -> list[Conflict]:
-        """List the changes that have lost against concurrent ones in the last 30 days, the newest first."""
+        """List the changes that have lost against concurrent changes, as after a partition between regions.
+
+        Returns:
+            The conflicts of the last 30 days, the newest first.
+
+        """
         return await self._get(list[Conflict], "conflicts")
 
     async def dismiss_conflict(self, conflict_id: str) -> Conflict:
-        """Remove a conflict from the list on all nodes. The object that it is about stays as it is."""
+        """Remove a conflict from the list on all nodes. The object that it is about stays as it is.
+
+        Args:
+            conflict_id: The id of the conflict, from `list_conflicts`.
+
+        Returns:
+            The conflict that was removed.
+
+        """
         return await self._change("DELETE", Conflict, "conflicts", conflict_id)
 
     async def list_resources(self) -> list[ResourceUse]:
-        """List the limits of nodes, tenants, tasks and remote systems, and how much of each is used."""
+        """List the limits of nodes, tenants, tasks and remote systems.
+
+        Returns:
+            Each limit, with how much of it is used.
+
+        """
         return await self._get(list[ResourceUse], "resources")
 
     async def acquire_permit(self, key: str, holder: str, *, ttl: float, tenant: str | None = None) -> Allocation:
-        """Take or renew one permit of the concurrency limit that the tasks with the `rate_key` `key` share.
+        """Take or renew one permit of a concurrency limit, so that your program shares that limit with tasks.
 
-        `holder` is your name for the permit. It expires after `ttl` seconds. If none is free, the status is 409.
+        Args:
+            key: The name of the limit, which tasks give as their `rate_key`.
+            holder: Your name for the permit, with which you renew and release it.
+            ttl: The seconds until the permit expires, unless you renew it.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The permit, which lasts for `expires_in` seconds.
+
+        Raises:
+            ProblemError: With status 409, if no permit is free.
+
         """
         return await self._change(
             "PUT", Allocation, "resources", key, "permits", holder, json={"ttl": ttl}, tenant=tenant
         )
 
     async def release_permit(self, key: str, holder: str, *, tenant: str | None = None) -> Allocation:
-        """Give back a permit of `acquire_permit` before it expires."""
+        """Give back a permit of a concurrency limit before it expires.
+
+        Args:
+            key: The name of the limit.
+            holder: The name that you gave to `acquire_permit`.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The permit that was released.
+
+        """
         return await self._change("DELETE", Allocation, "resources", key, "permits", holder, tenant=tenant)
 
     # ---- alerts
 
     async def list_alerts(self) -> list[AlertStatus]:
-        """List the open alerts, and those that were resolved in the last day."""
+        """List the alerts of the mesh.
+
+        Returns:
+            The open alerts, and those that were resolved in the last day.
+
+        """
         return await self._get(list[AlertStatus], "alerts")
 
     async def send_alert(
         self, text: str, *, severity: Severity = "warning", tenant: str | None = None, expires: Duration = "1h"
     ) -> AlertStatus:
-        """Raise an alert of your own, about a tenant or the whole mesh. It resolves itself after `expires`."""
+        """Raise an alert of your own, which goes to the receivers of the mesh.
+
+        Args:
+            text: The message.
+            severity: `"warning"` or `"critical"`.
+            tenant: The tenant that it concerns. By default it concerns the whole mesh.
+            expires: The time after which it resolves itself, in seconds or as a text such as `"10m"`.
+
+        Returns:
+            The new alert.
+
+        """
         body = {"text": text, "severity": severity, "tenant": tenant, "expires": expires}
         return await self.request("POST", "/v1/alerts", AlertStatus, json=body)
 
     async def acknowledge_alert(self, alert_id: str) -> AlertStatus:
-        """Stop the repeated messages about an alert. Receivers are still told when it is resolved."""
+        """Stop the repeated messages about an alert. Receivers are still told when it is resolved.
+
+        Args:
+            alert_id: The id of the alert, from `list_alerts`.
+
+        Returns:
+            The alert after the change.
+
+        """
         return await self._change("POST", AlertStatus, "alerts", alert_id, "acknowledge")
 
     async def resolve_alert(self, alert_id: str) -> AlertStatus:
-        """End an alert that was raised with `send_alert`."""
+        """End an alert that was raised with `send_alert`.
+
+        Args:
+            alert_id: The id of the alert.
+
+        Returns:
+            The alert after the change.
+
+        """
         return await self._change("POST", AlertStatus, "alerts", alert_id, "resolve")
 
     async def test_receiver(self, name: str) -> ReceiverTest:
-        """Send a test message to the receiver in the setting `alerts.receivers.NAME`."""
+        """Send a test message to a receiver of alerts.
+
+        Args:
+            name: The name of the receiver, as in the setting `alerts.receivers.NAME`.
+
+        Returns:
+            The outcome of the delivery.
+
+        """
         return await self._change("POST", ReceiverTest, "alerts", "receivers", name, "test")
 
     async def list_silences(self) -> list[Silence]:
-        """List the silences that are in force."""
+        """List the silences, which suppress the messages about some alerts.
+
+        Returns:
+            The silences that have not expired.
+
+        """
         return await self._get(list[Silence], "silences")
 
     async def create_silence(
         self, /, expires: Duration, *, reason: str | None = None, **matchers: str | None
     ) -> Silence:
-        """Suppress the messages about matching alerts for a while: `create_silence("2h", tasks="shop-*")`.
+        """Suppress the messages about matching alerts for a while, as in `create_silence("2h", tasks="shop-*")`.
 
-        The matchers are `alert` (an id), `rule`, `tenant` and `tasks`. Without any, all alerts are silenced.
+        Args:
+            expires: How long the silence lasts, in seconds or as a text such as `"2h"`.
+            reason: A note for other operators.
+            **matchers: `alert` is the id of an alert, `rule` the name of a rule, `tenant` the name of a tenant, and
+                `tasks` a name or a pattern. An alert must match all that you give. Without any, all alerts are
+                silenced.
+
+        Returns:
+            The new silence.
+
         """
         body = {"expires": expires, "reason": reason, **matchers}
         return await self.request("POST", "/v1/silences", Silence, json=body)
 
     async def end_silence(self, silence_id: str) -> Silence:
-        """End a silence before it expires."""
+        """End a silence before it expires.
+
+        Args:
+            silence_id: The id of the silence.
+
+        Returns:
+            The silence that was ended.
+
+        """
         return await self._change("DELETE", Silence, "silences", silence_id)
 
-    # ---- tokens, secrets and the audit log
+    # ---- tokens and sign-in
 
     async def create_access_token(
         self, name: str, *, role: str, expires: Duration | None = None, tenant: str | None = None
     ) -> CreatedAccessToken:
-        """Create a token for the API. Only this response contains the token itself.
+        """Create a token for the HTTP API.
 
         Args:
-            name: The person or program that will use the token.
-            role: "viewer" can read, "operator" can also change tasks, and "admin" can do everything.
-            expires: How long the token is valid. By default, as long as the token that creates it.
+            name: The person or the program that will use the token.
+            role: A `"viewer"` can read, an `"operator"` can also change tasks, and an `"admin"` can do everything.
+            expires: How long the token is valid, in seconds or as a text such as `"30d"`. By default it is valid as
+                long as the token that creates it.
             tenant: Restrict the token to this tenant.
+
+        Returns:
+            The token with its secret value, which cannot be read again later.
 
         """
         body = {"name": name, "role": role, "expires": expires}
@@ -1256,98 +2171,256 @@ class AsyncClient(Connection):
         return await self.request("POST", "/v1/access-tokens", CreatedAccessToken, json=body)
 
     async def list_access_tokens(self) -> list[AccessToken]:
-        """List the access tokens, without their secret values."""
+        """List the tokens for the HTTP API.
+
+        Returns:
+            The tokens, without their secret values.
+
+        """
         return await self._get(list[AccessToken], "access-tokens")
 
     async def revoke_access_token(self, name: str) -> list[AccessToken]:
-        """Revoke the access tokens with this name or id, and return them."""
+        """Revoke tokens for the HTTP API.
+
+        Args:
+            name: The id of one token, or the name of all tokens to revoke.
+
+        Returns:
+            The tokens that were revoked.
+
+        """
         return await self._change("DELETE", list[AccessToken], "access-tokens", name)
 
     async def start_login(self, redirect_uri: str) -> LoginStart:
-        """Begin a sign-in with OpenID Connect. The provider will send the browser back to `redirect_uri`."""
+        """Begin a sign-in with OpenID Connect.
+
+        Args:
+            redirect_uri: The URL to which the provider sends the browser back.
+
+        Returns:
+            The `url` to open in the browser, the `state` that must come back, and the `verifier` for `finish_login`.
+
+        """
         return await self._get(LoginStart, "login", "start", redirect_uri=redirect_uri)
 
     async def finish_login(self, code: LoginCode) -> CreatedAccessToken:
-        """Exchange the authorization code that the browser brought back for an access token."""
+        """Complete a sign-in with OpenID Connect.
+
+        Args:
+            code: The authorization code that the browser has brought back, with the values from `start_login`.
+
+        Returns:
+            A new access token, with its secret value.
+
+        """
         return await self.request("POST", "/v1/login", CreatedAccessToken, json=code)
 
     async def create_session_code(self) -> SessionCode:
-        """Create a single-use code that signs a browser in to the web page of the node at `url`."""
+        """Create a code that signs a browser in to the web page of the node at `url`.
+
+        Returns:
+            The code, which works only once.
+
+        """
         return await self.request("POST", "/v1/sessions/codes", SessionCode)
 
     async def create_join_token(self, *, expires: Duration, uses: int) -> IssuedToken:
-        """Create a token with which up to `uses` new nodes can join the mesh. It is valid for `expires`."""
+        """Create a token with which new nodes can join the mesh.
+
+        Args:
+            expires: How long the token is valid, in seconds or as a text such as `"1h"`.
+            uses: The most nodes that may join with it.
+
+        Returns:
+            The token with its secret value.
+
+        """
         return await self.request("POST", "/v1/join-tokens", IssuedToken, json={"expires": expires, "uses": uses})
 
     async def list_join_tokens(self) -> list[JoinToken]:
-        """List the join tokens, without their secret values."""
+        """List the tokens with which nodes can join the mesh.
+
+        Returns:
+            The tokens, without their secret values.
+
+        """
         return await self._get(list[JoinToken], "join-tokens")
 
     async def withdraw_join_token(self, token_id: str) -> JoinToken:
-        """Invalidate a join token. Nodes that have joined with it stay in the mesh."""
+        """Invalidate a join token. Nodes that have already joined with it stay in the mesh.
+
+        Args:
+            token_id: The id of the token, from `list_join_tokens`.
+
+        Returns:
+            The token that was withdrawn.
+
+        """
         return await self._change("DELETE", JoinToken, "join-tokens", token_id)
 
     async def rotate_key(self) -> JoinKey:
-        """Replace the key of the mesh. Members stay, but old key files and join tokens stop working."""
+        """Replace the key of the mesh. Its nodes stay, but old key files and join tokens stop working.
+
+        Returns:
+            The `generation` of the new key. The key itself is never returned.
+
+        """
         return await self.request("POST", "/v1/join-key/rotate", JoinKey, json={})
 
+    # ---- connectors and functions
+
     async def list_connectors(self) -> list[ConnectorStatus]:
-        """List the state of each connector and program on each live node."""
+        """List the Singer and Airbyte connectors, and the other programs that tasks may run.
+
+        Returns:
+            The state of each of them on each live node.
+
+        """
         return await self._get(list[ConnectorStatus], "connectors")
 
     async def get_connector(self, name: str) -> ConnectorDetails:
-        """Return the options and the streams of a connector."""
+        """Describe an installed connector.
+
+        Args:
+            name: The name of the connector.
+
+        Returns:
+            Its options and the tables that it offers.
+
+        """
         return await self._get(ConnectorDetails, "connectors", name)
 
     async def install_connector(
         self, name: str, packages: Iterable[str] = (), *, pins: Iterable[str] = ()
     ) -> ConnectorRelease:
-        """Install a connector on all nodes that allow its packages. Give the client a `timeout` of several minutes.
+        """Install a connector on all nodes that allow its packages.
 
-        It returns when the first node has installed it. `list_connectors` shows the progress of the others.
+        The call returns when the first node has installed it, so create the client with a `timeout` of several minutes.
+        `list_connectors` shows the progress of the other nodes.
+
+        Args:
+            name: The name by which tasks use the connector.
+            packages: The packages for pip, with optional versions, such as `tap-github>=1.2`.
+            pins: The exact versions of these packages and their dependencies, such as `requests==2.32.3`.
+
+        Returns:
+            The packages and the exact versions that the nodes install.
+
         """
         body = {"packages": _list_strings(packages), "pins": _list_strings(pins)}
         return await self._change("PUT", ConnectorRelease, "connectors", name, json=body)
 
     async def remove_connector(self, name: str) -> ConnectorRelease:
-        """Remove a connector from all nodes on which the mesh has installed it."""
+        """Remove a connector from all nodes on which the mesh has installed it.
+
+        Args:
+            name: The name of the connector.
+
+        Returns:
+            The record of its packages.
+
+        """
         return await self._change("DELETE", ConnectorRelease, "connectors", name)
 
     async def list_functions(self) -> FunctionList:
-        """List the Python functions that the nodes allow, and the ids of the code that was sent to them."""
+        """List the Python functions that tasks may use as a source or a transform.
+
+        Returns:
+            The functions that the nodes allow, and the ids of the code that was sent to them.
+
+        """
         return await self._get(FunctionList, "functions")
 
     async def send_code(self, bundle: CodeBundle) -> list[str]:
-        """Store the code of a function on the nodes with `--accept-code`, and return their names."""
+        """Store the code of a Python function on the nodes that were started with `--accept-code`.
+
+        Args:
+            bundle: The files of the function.
+
+        Returns:
+            The names of the nodes that have stored it.
+
+        """
         return await self._change("PUT", list[str], "code", bundle.compute_id(), json=bundle)
 
     async def get_code(self, code_id: str) -> CodeBundle:
-        """Return the files that a task names in its option `code`."""
+        """Download code that was sent to the nodes.
+
+        Args:
+            code_id: The id that a task has in its option `code`.
+
+        Returns:
+            The files of the function.
+
+        """
         return await self._get(CodeBundle, "code", code_id)
 
+    # ---- secrets and connections
+
     async def list_secrets(self) -> list[Secret]:
-        """List the secrets of all live nodes, without their values."""
+        """List the secrets of all live nodes.
+
+        Returns:
+            The secrets, without their values.
+
+        """
         return await self._get(list[Secret], "secrets")
 
     async def store_secret(
         self, name: str, value: str, *, hosts: Iterable[str] | None = None, nodes: Iterable[str] = ()
     ) -> SecretChange:
-        """Store a secret on all nodes, or only on `nodes`. If you give `hosts`, tasks can send it only to these."""
+        """Store a secret, which task files can then name as `{ secret = "NAME" }`.
+
+        Args:
+            name: The name of the secret.
+            value: Its value.
+            hosts: The only hosts to which tasks may send it.
+            nodes: The names of the only nodes that store it. By default all nodes do.
+
+        Returns:
+            The `nodes` that have stored it, and the error of each node that has `failed`.
+
+        """
         body = {"value": value, "hosts": None if hosts is None else _list_strings(hosts)}
         if names := _list_strings(nodes):
             body["nodes"] = names
         return await self._change("PUT", SecretChange, "secrets", name, json=body)
 
     async def delete_secret(self, name: str) -> SecretChange:
-        """Delete a secret on all nodes."""
+        """Delete a secret on all nodes.
+
+        Args:
+            name: The name of the secret.
+
+        Returns:
+            The `nodes` that have deleted it, and the error of each node that has `failed`.
+
+        """
         return await self._change("DELETE", SecretChange, "secrets", name)
 
     async def list_connections(self, *, tenant: str | None = None) -> list[ConnectionInfo]:
-        """List the named connections, without their credentials."""
+        """List the named connections.
+
+        Args:
+            tenant: Only those of this tenant.
+
+        Returns:
+            The connections, without their credentials.
+
+        """
         return await self._get(list[ConnectionInfo], "connections", tenant=tenant)
 
     async def get_connection(self, name: str, *, tenant: str | None = None) -> ConnectionInfo:
-        """Return a named connection, without its credentials."""
+        """Read one named connection.
+
+        Args:
+            name: The name of the connection.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The connection, without its credentials.
+
+        """
         return await self._get(ConnectionInfo, "connections", name, tenant=tenant)
 
     async def add_connection(
@@ -1359,9 +2432,21 @@ class AsyncClient(Connection):
         same_database: bool = False,
         yes: bool = False,
     ) -> ConnectionChange:
-        """Add or replace a connection, which may be just a URL. `same_database`: tasks keep their cursors.
+        """Add a named connection, or replace the one that has this name.
 
-        Raises Unconfirmed without `yes` if tasks would replace their copies with the rows of another database.
+        Args:
+            name: The name by which tasks use the connection.
+            connection: Its URL, which may contain a password, or a `ConnectionSpec` with further options.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+            same_database: The new address leads to the same database as the old one, so tasks keep their cursors.
+            yes: Accept that tasks replace their copies with the rows of another database.
+
+        Returns:
+            The connection, the `nodes` that have stored it, and the error of each node that has `failed`.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         body = msgspec.to_builtins(ConnectionSpec(url=connection) if isinstance(connection, str) else connection)
         query: Query = {"tenant": tenant, "same_database": same_database, "yes": yes}
@@ -1370,18 +2455,44 @@ class AsyncClient(Connection):
     async def test_connection(
         self, name: str, *, tenant: str | None = None, streams: bool = False, schema: str | None = None
     ) -> ConnectionTest:
-        """Have every eligible node connect and sign in. Raises ProblemError only if all fail; see `attempts`.
+        """Test a named connection, by having every node that may use it connect and sign in.
 
-        `streams`: have one node list the tables, collections or files.
+        Args:
+            name: The name of the connection.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+            streams: Also have one node list the tables, collections or files.
+            schema: The database schema whose tables are listed.
+
+        Returns:
+            The outcome on each node in `attempts`. Check them, because some may have failed.
+
+        Raises:
+            ProblemError: The test has failed on all nodes.
+
         """
         query: Query = {"tenant": tenant, "streams": streams, "schema": schema}
         return await self._change("POST", ConnectionTest, "connections", name, "test", query=query)
 
     async def remove_connection(self, name: str, *, tenant: str | None = None, force: bool = False) -> ConnectionChange:
-        """Remove a connection. Without `force`, that is refused while unfinished or scheduled tasks use it."""
+        """Remove a named connection.
+
+        Args:
+            name: The name of the connection.
+            tenant: The tenant that owns it. A token that belongs to a tenant does not need it.
+            force: Remove it even if tasks use it.
+
+        Returns:
+            The connection, the `nodes` that have removed it, and the error of each node that has `failed`.
+
+        Raises:
+            ProblemError: Unfinished or scheduled tasks use the connection, and `force` is false.
+
+        """
         return await self._change(
             "DELETE", ConnectionChange, "connections", name, tenant=tenant, query={"force": force}
         )
+
+    # ---- the audit log
 
     async def read_audit_log(
         self,
@@ -1395,61 +2506,119 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         limit: int | None = None,
     ) -> AuditPage:
-        """Return the newest entries of the audit log that match all given filters.
+        """Read the newest entries of the audit log that match all given filters.
 
         Args:
             who: The name of the token that made the request.
-            operation: An `operationId` of the OpenAPI description, such as "delete_task".
+            operation: An `operationId` of the OpenAPI description, such as `"delete_task"`.
             on: A part of the request's path, such as the id of a task.
             refused: Only requests that were refused because of their token or role.
-            since: The maximum age, such as "1d".
+            since: The maximum age, such as `"1d"`.
             until: The latest time, as an RFC 3339 timestamp.
             tenant: Only requests with a token of this tenant.
-            limit: The maximum number of entries, at most 1000.
+            limit: The most entries to return, up to 1,000.
+
+        Returns:
+            One page of entries.
 
         """
         filters: Query = {"who": who, "operation": operation, "on": on, "refused": refused, "tenant": tenant}
         return await self._get(AuditPage, "audit", **filters, since=since, until=until, limit=limit)
 
     async def check_audit_logs(self) -> list[AuditCheck]:
-        """Check that nobody has altered the audit log of any live node."""
+        """Check that nobody has altered the audit log of any live node.
+
+        Returns:
+            The outcome for each node.
+
+        """
         return [check async for check in self.stream_lines("GET", "/v1/audit/check", AuditCheck, query={})]
 
     # ---- backup, verification and deletion of data
 
     async def get_backup_status(self) -> list[BackupStatus]:
-        """Return how far the backup of each live node is behind, and the result of its last drill."""
+        """Read the state of the backup of each live node.
+
+        Returns:
+            For each node, how far its backup is behind, and the result of its last drill.
+
+        """
         return await self._get(list[BackupStatus], "backup")
 
     async def run_backup_drill(self) -> list[BackupStatus]:
-        """Make each live node read some tasks back from its backup, and compare them with its own."""
+        """Test the backups, by having each live node read some tasks back and compare them with its own.
+
+        Returns:
+            The state of each node's backup, with the result of this drill.
+
+        """
         return await self.request("POST", "/v1/backup/drill", list[BackupStatus])
 
     async def restore_settings(self, backup: SettingsBackup) -> list[str]:
-        """Merge the settings and access tokens of a backup into the mesh. Return the kinds of entries that changed."""
+        """Merge the settings and the access tokens of a backup into the mesh.
+
+        Args:
+            backup: The settings as a backup has stored them.
+
+        Returns:
+            The kinds of entries that have changed.
+
+        """
         return await self.request("POST", "/v1/backup/settings", list[str], json=backup)
 
     async def get_task_history(self, ref: str, *, tenant: str | None = None) -> TaskHistory:
-        """Return a task with its runs, cursor, coverage and dead letters, in the form that `import_tasks` takes."""
+        """Export a task, so that `import_tasks` can create it in another mesh.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+
+        Returns:
+            The task with its runs, its cursor, its collected ranges and its dead letters.
+
+        """
         return await self._get(TaskHistory, "tasks", ref, "history", tenant=tenant)
 
     async def import_tasks(self, request: ImportRequest) -> list[ImportResult]:
-        """Create tasks from histories that come from a backup or another mesh. Return one result for each."""
+        """Create tasks from histories that come from a backup or from another mesh.
+
+        Args:
+            request: The histories, as `get_task_history` returns them, and the options of the import.
+
+        Returns:
+            One result for each task.
+
+        """
         return await self.request("POST", "/v1/imports", list[ImportResult], json=request)
 
     def verify_data(self, *, repair: bool = False, deep: bool = False) -> AsyncIterator[VerifyLine]:
-        """Check the logs, replicas and published files of the mesh. Yield progress, findings, and finally a summary.
+        """Check the logs, the replicas and the published files of the mesh, as `collect cluster verify` does.
 
-        `repair` fixes the differences that can be fixed. `deep` reads every published file and compares its checksum.
+        Args:
+            repair: Fix the differences that can be fixed.
+            deep: Read every published file, and compare its checksum.
+
+        Yields:
+            Lines with the progress or with a `finding`, and finally one with the `summary`.
+
         """
         return self.stream_lines("POST", "/v1/verify", VerifyLine, query={"repair": repair, "deep": deep})
 
     async def apply_retention(
         self, *, task: str | None = None, tenant: str | None = None, plan: bool = False
     ) -> list[DeletionReport]:
-        """Delete what the retention rules no longer keep. `task` limits this to a name, an id or a pattern.
+        """Delete what the retention rules no longer keep, without waiting for their next turn.
 
         The nodes read every file of the sinks, so create the client with a long `timeout`.
+
+        Args:
+            task: Only tasks with this name, id or pattern. By default all tasks are covered.
+            tenant: Only those of this tenant.
+            plan: Only report what would happen, and change nothing.
+
+        Returns:
+            The numbers of runs, rows and dead letters that were deleted, by task.
+
         """
         body = {"task": task, "plan": plan}
         return await self.request("POST", "/v1/retention", list[DeletionReport], json=body, query={"tenant": tenant})
@@ -1464,9 +2633,25 @@ class AsyncClient(Connection):
         plan: bool = False,
         yes: bool = False,
     ) -> list[DeletionReport]:
-        """Permanently delete the rows whose `field` equals one of `values` from sinks and dead letters.
+        """Permanently delete some rows, such as those of one person, from sinks and dead letters.
 
-        Values are compared as exact text. See `apply_retention` for `task` and the timeout.
+        The nodes read every file of the sinks, so create the client with a long `timeout`.
+
+        Args:
+            field: The name of the field by which rows are selected.
+            values: The values to erase. They are compared as exact text, so `"7"` finds the number 7, but not `"007"`.
+            task: Only tasks with this name, id or pattern. By default all tasks are covered.
+            tenant: Only those of this tenant.
+            plan: Only report what would happen, and change nothing.
+            yes: Confirm the deletion.
+
+        Returns:
+            The numbers of rows and dead letters that were deleted, by task. A report has a `problem` if some may
+            remain.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
         """
         body = {"field": field, "values": _list_strings(values), "task": task, "plan": plan}
         query: Query = {"tenant": tenant, "yes": yes}
@@ -1475,7 +2660,22 @@ class AsyncClient(Connection):
     async def erase_target(
         self, ref: str, target: str, *, tenant: str | None = None, plan: bool = False, yes: bool = False
     ) -> DeletionReport:
-        """Permanently delete the rows, the cursors and the dead letters of one target. `plan` only counts them."""
+        """Permanently delete the rows, the cursors and the dead letters of one target of a task.
+
+        Args:
+            ref: The name of the task, its id, or a unique prefix of its id.
+            target: The id of the target.
+            tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
+            plan: Only report what would happen, and change nothing.
+            yes: Confirm the deletion.
+
+        Returns:
+            The numbers of rows and dead letters that were deleted.
+
+        Raises:
+            Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
+
+        """
         path = _build_path("tasks", ref, "targets", "erase")
         body = {"target": target, "plan": plan}
         return await self.request("POST", path, DeletionReport, json=body, query={"tenant": tenant, "yes": yes})

@@ -165,27 +165,7 @@ class RequestOptions(TypedDict, total=False):
 
 
 class Connection:
-    """Sends requests to a mesh. Use it with `async with`, or call `close`.
-
-    If a node does not answer, or cannot serve the request now, the request goes to the next node. A change carries
-    the same Idempotency-Key in every attempt, so it takes effect only once. If several nodes are known, a change is
-    retried for up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a request
-    waits as long as their Retry-After says, and is repeated for up to ten minutes.
-
-    Args:
-        urls: The URL of one node, or the URLs of several nodes in the order in which to try them. By default, as for
-            `collect`: COLLECT_URL, then the current context, then http://127.0.0.1:8700.
-        token: The bearer token. By default COLLECT_TOKEN, then that of the context or of `collect access login`;
-            pass "" to use none of them. You need no token for a node that the same user runs on this host.
-        token_file: A file with the token, in place of `token`. It is read again if a node refuses the token.
-        context: The name of a context in `~/.config/collect/contexts.toml`.
-        timeout: Seconds to wait for the response of one node.
-        tls: The context for https URLs. By default, the certificates that the system trusts.
-
-    Raises:
-        InvalidInput: `urls` is empty, or a URL, the token or the context is invalid.
-
-    """
+    """Sends requests to a mesh, with failover between its nodes. `AsyncClient` describes the arguments and rules."""
 
     def __init__(
         self,
@@ -260,17 +240,19 @@ class Connection:
             self._session = None
 
     async def request(self, method: str, path: str, shape: type[T], **options: Unpack[RequestOptions]) -> T:
-        """Send any request to the API, for example `request("GET", "/v1/health", dict)`.
+        """Send any request that `/openapi.json` describes, as in `request("GET", "/v1/cluster", dict)`.
 
         Args:
             method: The HTTP method.
             path: The path, percent-encoded.
-            shape: The type into which the JSON response is decoded.
-            **options: See `RequestOptions`.
+            shape: The type into which the JSON response is decoded, such as `dict` or a struct of
+                `collect_node.schema`.
+            **options: `query` is a dict of query parameters. `json` is a value to send as the body. Alternatively,
+                `body` has encoded bytes, and `media` their content type. `key` is the idempotency key, which is random
+                by default. `if_match` is the expected revision. `timeout` is the seconds to wait for one node.
 
-        Raises:
-            ProblemError: The mesh refused the request.
-            Unreachable: No node answered.
+        Returns:
+            The decoded response.
 
         """
         headers = self._headers
@@ -394,7 +376,7 @@ class Connection:
         return response
 
     async def download_file(self, path: str, file: Path, *, query: Query) -> None:
-        """Write the response to a GET request into `file`. If a node fails midway, start again with the next one."""
+        """Internal. Write the response to a GET request into `file`. If a node fails, start again with the next one."""
         reason = ""
         path = path + _format_query(query)
         for url in self.urls:
@@ -414,7 +396,7 @@ class Connection:
         raise Unreachable(self._urls, reason, timed_out=reason == TIMED_OUT)
 
     async def stream_lines(self, method: str, path: str, shape: type[T], *, query: Query) -> AsyncIterator[T]:
-        """Yield each JSON line of a long response as a `shape`. Once a node answers, there is no failover."""
+        """Internal. Yield each JSON line of a long response as a `shape`. Once a node answers, there is no failover."""
         headers = {**self._headers, "Content-Type": "application/json", "Accept": NDJSON}
         reason = ""
         path = path + _format_query(query)
@@ -435,17 +417,18 @@ class Connection:
         raise Unreachable(self._urls, reason, timed_out=reason == TIMED_OUT)
 
     async def stream_events(self, *, task: str | None = None, after: str | None = None) -> AsyncIterator[Event]:
-        """Yield the events of the mesh as they happen, without end. If a node fails, continue through another.
-
-        An event of the kind "reset" means that events may have been missed, so read the current state again.
+        """Follow the events of the mesh as they happen, without end. If a node fails, continue through another one.
 
         Args:
             task: Only the events of this task.
-            after: The id of the last event that you have seen. By default the stream starts now.
+            after: The `id` of the last event that you have seen. By default the stream starts now.
+
+        Yields:
+            Each event, with its `id`, `kind` and `data`. The kind `"reset"` means that events may have been missed, so
+            read the current state again.
 
         Raises:
-            ProblemError: The mesh refused the request.
-            Unreachable: No node has answered for three rounds.
+            Unreachable: No node has answered, although each was tried three times.
 
         """
         failures = 0

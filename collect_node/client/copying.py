@@ -72,13 +72,12 @@ def copy(
 ) -> CopyResult:
     """Copy files, tables, an API or Python data to a file, a folder or a database, as `collect copy` does.
 
-        result = copy("postgresql://me@localhost/shop", "lake/", table=["orders"], incremental="updated_at")
-        result = copy(frame, "shop.db", sink_table="orders")
+    It runs that command in a child process, so it needs the full package, but no node. It asks nothing on the terminal.
+    The arguments do not appear in the list of processes, so a URL may contain a password.
 
     Python data is read once, in this thread, into a temporary file. If that raises an exception, you get the same
     exception, and the sink is unchanged. If any other copy is interrupted, the same call continues it.
 
-    It needs no node, and asks nothing on the terminal.
     Warnings are in the result, and are also logged to the logger `collect_node`.
 
     Args:
@@ -89,7 +88,7 @@ def copy(
         table: The tables to copy, with wildcards. By default all.
         header: HTTP headers, each as "Name: value". Their values are kept secret.
         proxy: The URL or the name of a proxy for the source.
-        schema: The schema of the source's tables.
+        schema: The database schema of the source's tables.
         query: Copy the result of this SELECT.
         where: Copy only the rows that meet this SQL condition, or all of these.
         compute: The columns to add or replace, each with its SQL expression: `{"total": "price * qty"}`.
@@ -117,16 +116,30 @@ def copy(
         reload: Load all rows again by key, and keep the other rows of the copy.
         save: Copy nothing, but write this task file for a mesh.
         yes: Answer yes to every question, such as that of `full_refresh`. It never changes the write mode.
-        timeout: Stop the copy after this many seconds.
-        check: With False, a failed or partial result is returned, instead of raising CopyFailed.
+        timeout: Stop the copy after this many seconds. By default there is no limit.
+        check: If false, a failed or partial result is returned, instead of raising `CopyFailed`.
         progress: Let the command write to standard error, where it draws progress bars if that is a terminal.
         executable: The path of `collect`. By default that of this installation, or else the one on PATH.
+
+    Returns:
+        The numbers of rows and dead letters, the duration, the warnings, and the outcome for each table.
 
     Raises:
         CopyFailed: The copy failed, timed out, or rejected some rows.
         NotInstalled: Only the package `collect-node-client` is installed.
         InvalidInput: An address is `-`, a value of `set` cannot be written as JSON, the data has a value that cannot be
             stored, or it is an iterator that has been read before.
+
+    Examples:
+        ```python
+        from collect_node import copy
+
+        result = copy("orders.csv", "orders.parquet")
+        print(result.state, result.rows)
+
+        customers = [{"id": 1, "name": "Ada"}]
+        copy(customers, "shop.db", sink_table="customers")
+        ```
 
     """
     options: Options = {
@@ -178,21 +191,41 @@ def read(
 ) -> "ArrowStream":
     """Read a file, a table or an API as an Arrow stream, which pandas, Polars and DuckDB accept.
 
-        frame = read("postgresql://me@localhost/shop", table="orders").read_pandas()
-
-    It returns as soon as the types of the columns are known. If they depend on the values, as in a CSV file, the whole
-    source is first read into temporary files. The arguments that are not listed are those of `copy`.
+    It needs no node, but it needs `pyarrow`. It returns as soon as the types of the columns are known. If they depend
+    on the values, as in a CSV file, the whole source is first read into temporary files.
 
     Args:
+        source: A path, a URL or the name of a connection.
         table: The table to read, if the source has several.
+        schema: The database schema of that table.
+        query: Read the result of this SELECT.
+        where: Read only the rows that meet this SQL condition, or all of these conditions.
+        compute: The columns to add or replace, each with its SQL expression, as in `{"total": "price * qty"}`.
+        transform: A function that changes each row, or a list of such functions, as for `copy`.
+        limit: Read at most this many rows.
+        source_format: The format of the source, if its name does not tell.
+        set: Any other keys of a task file, such as `{"source.delimiter": ";"}`.
         timeout: Stop if the stream has not been read to its end after this many seconds.
-        check: With False, rejected rows are only logged and counted in `result`. A failure always raises.
+        check: If false, rejected rows are only logged, and counted in the stream's `result`. A failure always raises.
+        progress: Let the command write to standard error, where it draws progress bars if that is a terminal.
+        executable: The path of `collect`. By default it is that of this installation, or else the one on `PATH`.
+
+    Returns:
+        The stream of rows, which can be read once.
 
     Raises:
-        CopyFailed: The source cannot be read. The stream raises it too, instead of ending, if the source fails later
-            or if rows were rejected.
+        CopyFailed: The source cannot be read. The stream raises it too, instead of ending, if the source fails later or
+            if rows were rejected.
         NotInstalled: Only the package `collect-node-client` is installed.
-        InvalidInput: An argument is invalid.
+        InvalidInput: An argument is invalid, or `pyarrow` is not installed.
+
+    Examples:
+        ```python
+        from collect_node import read
+
+        table = read("orders.csv", where="total > 10").read_all()
+        print(table.to_pylist())
+        ```
 
     """
     if importlib.util.find_spec("pyarrow") is None:

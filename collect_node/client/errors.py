@@ -11,11 +11,11 @@ from collect_node.schema.tasks import Problem
 
 
 class ClientError(Exception):
-    """The base class of the exceptions for a failed request, run or copy.
+    """The base class of the exceptions for a failed request, run or copy. All of them can be pickled.
 
     Attributes:
         code: A short, stable word for the cause, to compare in a program.
-        remedy: What to do about it, or None if that is not known. The message contains it too.
+        remedy: What to do about it, or `None` if that is not known. The message contains it too.
 
     """
 
@@ -40,11 +40,11 @@ class InvalidInput(ClientError, ValueError):
 
 
 class ProblemError(ClientError):
-    """The mesh refused a request.
+    """The mesh has refused a request.
 
     Attributes:
-        problem: The HTTP status, the reason, and each invalid field of the request.
-        retry_after: Seconds after which a retry may succeed, or None if the node did not say.
+        problem (Problem): The HTTP status, the reason, and each invalid field of the request.
+        retry_after (float | None): The seconds after which a retry may succeed, or `None` if the node did not say.
 
     """
 
@@ -63,10 +63,10 @@ class ProblemError(ClientError):
 
 
 class Unconfirmed(ProblemError):
-    """The request would destroy data, so nothing was changed. Repeat the call with `yes=True` to accept that.
+    """A request would destroy data, so nothing was changed. Repeat the call with `yes=True` to accept that.
 
     Attributes:
-        losses: What it would destroy, with the tables and the numbers of rows.
+        losses (list[Loss]): What the request would destroy, with the tables and the numbers of rows.
 
     """
 
@@ -78,16 +78,19 @@ class Unconfirmed(ProblemError):
 
     @classmethod
     def from_losses(cls, losses: list[Loss]) -> "Unconfirmed":
-        """Build the error for losses that a node has found only after it accepted the request."""
+        """Internal. Build the error for losses that a node has found only after it accepted the request."""
         detail = describe_losses(losses)
         kind = "urn:collect-node:problem:unconfirmed"
         return cls(Problem(type=kind, title="Confirmation required", status=UNCONFIRMED, detail=detail, losses=losses))
 
 
 class Unreachable(ClientError):
-    """None of the nodes in `urls` answered. The message says why, and whether a change may have been carried out.
+    """No node has answered a request. The message says why, and whether a change may have been carried out anyway.
 
-    `timed_out` is true if a node accepted the connection, but did not answer in time.
+    Attributes:
+        urls (list[str]): The URLs of the nodes that were tried.
+        timed_out (bool): Whether a node has accepted the connection, but did not answer in time.
+
     """
 
     code = "unreachable"
@@ -99,7 +102,12 @@ class Unreachable(ClientError):
 
 
 class RunFailed(ClientError):
-    """A run has failed, was cancelled, or has rejected records. `result` has its state and its counts."""
+    """A run has failed, was cancelled, or has rejected rows. With `check=False`, you get its result instead.
+
+    Attributes:
+        result (RunResult): The state and the counts of the run.
+
+    """
 
     def __init__(self, result: RunResult) -> None:
         super().__init__(result.error)
@@ -109,7 +117,12 @@ class RunFailed(ClientError):
 
 
 class WaitTimeout(ClientError, TimeoutError):
-    """The time for a wait is up. Nothing is cancelled, so `wait(error.result.tasks)` continues the wait."""
+    """The time for a wait is up. Nothing is cancelled, so `client.wait(error.result.tasks)` continues the wait.
+
+    Attributes:
+        result (RunResult): The state and the counts of the run so far.
+
+    """
 
     code = "timeout"
 
@@ -124,7 +137,12 @@ class WaitTimeout(ClientError, TimeoutError):
 
 
 class CopyFailed(ClientError):
-    """A copy has failed, or has rejected rows. `result` says what was copied nevertheless."""
+    """A call of `copy` or `read` has failed, or has rejected rows.
+
+    Attributes:
+        result (CopyResult): The error, and what was copied nevertheless.
+
+    """
 
     def __init__(self, result: CopyResult) -> None:
         lines = [f"{table.name}: {table.error}" for table in result.tables if table.error]
@@ -140,7 +158,7 @@ class CopyFailed(ClientError):
 
 
 class NotInstalled(ClientError):
-    """The engine is not installed. `copy` cannot find the command `collect`, which only the full package has."""
+    """`copy` or `read` cannot find the command `collect`, which only the full package `collect-node` has."""
 
     code = "not-installed"
     remedy = (

@@ -22,9 +22,14 @@ def is_generated_batch(name: str) -> bool:
 
 
 class BatchFailure(msgspec.Struct, kw_only=True):
-    """The `tasks` of a batch that have failed for one `cause`, which the filter `error` takes.
+    """The tasks of a batch that have failed for the same cause.
 
-    `example` is the id of one of them, and `summary` is its error.
+    Attributes:
+        cause: The cause, which the filter `error` of a list of tasks accepts.
+        tasks: The number of these tasks.
+        example: The id of one of them.
+        summary: The error of that task.
+
     """
 
     cause: str
@@ -73,19 +78,32 @@ class BatchOutage(msgspec.Struct, kw_only=True):
 
 
 class BatchStatus(msgspec.Struct, kw_only=True):
-    """How far a batch is.
+    """The progress of a batch, which is a named set of tasks that run once.
 
-    - `state`: "finished" only if all its tasks have ended and the counts are complete. "paused" if all others are.
-      "pending" if no task runs, and none has ended in the last 30 seconds.
-    - `tasks`: the number of its tasks in each state, and `total` their sum. Deleted tasks are not counted.
-    - `complete`: false if a part of the mesh has not answered, so that the batch may have more tasks.
-    - `records`: the rows that its ended tasks have written.
-    - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
-      There is no `eta_s` during an outage.
-    - `records_per_s`: the rows that those tasks have written per second.
-    - `hosts`: the names of the nodes that run its tasks now, or have recently done so. Empty once it has finished.
-    - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
-    - `outages`, `failures`, `rejections`, `warnings`: the most common causes first.
+    Attributes:
+        name: The name of the batch.
+        tenant: The tenant that owns it.
+        state: `"finished"` if all its tasks have ended and the counts are complete, and `"paused"` if all remaining
+            tasks are paused. It is `"pending"` if no task runs and none has ended in the last 30 seconds, and otherwise
+            `"running"`.
+        tasks: The number of its tasks in each state. Deleted tasks are not counted.
+        total: The number of all its tasks.
+        complete: False if a part of the mesh has not answered, so that the batch may have more tasks.
+        records: The number of rows that its ended tasks have written.
+        rate: The number of tasks that have recently ended per second.
+        eta_s: The seconds that the remaining tasks need at that rate. It is null during an outage.
+        created_at: When the batch was created.
+        finished_at: When its last task ended, if it has finished.
+        cancelled_at: When the whole batch was last cancelled or deleted. Cancelling only some of its tasks does not
+            count.
+        outages: The unavailable sources and sinks for which tasks wait, the most common cause first.
+        failures: The failed tasks by cause, the most common first.
+        rejections: The dead letters by cause, the most common first.
+        warnings: The warnings of ended tasks by cause, the most common first.
+        records_per_s: The rows that the recently ended tasks have written per second.
+        hosts: The names of the nodes that run its tasks now, or have recently done so. It is empty once the batch has
+            finished.
+
     """
 
     name: str

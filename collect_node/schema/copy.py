@@ -15,9 +15,15 @@ _MAX_NAMED_FIELDS = 4
 
 
 class CopiedTable(msgspec.Struct, kw_only=True):
-    """One table, collection or set of files of a copy. `name` is "" if the source has no tables.
+    """The outcome for one table, collection or set of files of a copy.
 
-    `rows` were written to `destination`. `error` says why the table was not copied.
+    Attributes:
+        name: The name of the table. It is empty if the source has no tables.
+        rows: The number of rows that were written.
+        destination: Where they were written.
+        dead_letters: The number of rows that were rejected.
+        error: Why the table was not copied, if it has failed.
+
     """
 
     name: str
@@ -28,7 +34,14 @@ class CopiedTable(msgspec.Struct, kw_only=True):
 
 
 class CopyFailure(msgspec.Struct, kw_only=True):
-    """Why a copy failed. `code` is a short, stable word such as "usage" or "unreachable"; `message` is for people."""
+    """The reason why a copy has failed.
+
+    Attributes:
+        code: A short, stable word for the cause, such as `"usage"` or `"unreachable"`.
+        message: The error and its remedy, for people.
+        fault: The parts of the error, for programs.
+
+    """
 
     code: str
     message: str
@@ -36,29 +49,39 @@ class CopyFailure(msgspec.Struct, kw_only=True):
 
 
 class CopyResult(msgspec.Struct, kw_only=True):
-    """What one call of `collect copy` has done.
+    """The outcome of one call of `copy` or `collect copy`.
 
-    - `state`: "succeeded" (exit code 0), "partial" if there are dead letters or only some tables were copied (exit
-      code 3), or "failed" (exit code 1, or 2 for a wrong argument).
-    - `rows`: the rows that were written, including those of an interrupted call that this one has continued.
-    - `dead_letters`: the number of rejected rows. `dead_letters_file` is a JSON Lines file that lists them.
-    - `changed_values`: counts, by field and reason, of the values that could not be stored exactly.
-    - `left_out`: the objects of the source database that the sink lacks, by kind, such as
-      `{"view": ["totals"], "index": ["users(name)"]}`.
-    - `replaced_types`: the columns that are stored as another type, such as `{"citext as text": ["users.handle"]}`.
-    - `unlisted`: the kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has
-      the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
-    - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
-    - `notes`: the lines about these four fields that the command prints, because they are new, and those about
-      widened columns. With `--follow`, it lacks those that were printed after the first load.
-    - `failed_targets_file`: a list of all targets that have failed, which `--targets` can read.
-    - `targets`: how many of a list were copied. `failed_targets`: the errors of up to 1,000 others, by id. The state is
-      "partial" if there are both.
-    - `resumed`: the call has continued an interrupted copy.
-    - `overlaps`: `rows` may include rows that an earlier call has copied. An incremental copy into a database reads
-      the rows with the last cursor value again.
-    - `followed`: the call has followed a log. `rows` then counts the loaded rows and the changes of all tables, and the
-      `tables` have no counts of their own.
+    Attributes:
+        state: `"succeeded"`, `"failed"`, or `"partial"` if there are dead letters or only some tables were copied. The
+            command then exits with 0, 1 or 3, and with 2 for a wrong argument.
+        rows: The number of rows that were written, including those of an interrupted call that this one has continued.
+        seconds: The duration of the call, in seconds.
+        destination: Where the rows were written.
+        tables: The outcome for each table.
+        dead_letters: The number of rows that were rejected.
+        dead_letters_file: The path of a JSON Lines file that lists the rejected rows with their reasons.
+        changed_values: The number of values that could not be stored exactly, by field and reason.
+        left_out: The objects of the source database that the sink lacks, by kind, such as `{"view": ["totals"],
+            "index": ["users(name)"]}`.
+        replaced_types: The columns that are stored as another type, such as `{"citext as text": ["users.handle"]}`.
+        unlisted: The kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has
+            the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
+        stale_tables: The tables that an earlier call has copied, and that the source no longer has. Their copies stay.
+        notes: The lines that the command prints about widened columns, and about what is new in `left_out`,
+            `replaced_types`, `unlisted` and `stale_tables`. With `follow`, it lacks the lines that were printed after
+            the first load.
+        warnings: What you should know about the result, as sentences.
+        resumed: Whether the call has continued an interrupted copy.
+        error: Why the copy has failed.
+        overlaps: Whether `rows` may include rows that an earlier call has copied. An incremental copy into a database
+            reads the rows with the last cursor value again.
+        followed: Whether the call has followed a log. `rows` then counts the loaded rows and the changes of all tables,
+            and the `tables` have no counts of their own.
+        targets: The number of targets of a list that were copied.
+        failed_targets: The errors of up to 1,000 targets that have failed, by id. The state is `"partial"` if others
+            were copied.
+        failed_targets_file: The path of a list of all targets that have failed, which you can pass as `targets`.
+
     """
 
     state: Literal["succeeded", "partial", "failed"]
@@ -84,7 +107,13 @@ class CopyResult(msgspec.Struct, kw_only=True):
     failed_targets_file: str | None = None
 
     def describe_changed_values(self) -> list[str]:
-        """Return one sentence for each entry of `changed_values`, or one for all if many have the same reason."""
+        """Describe the values that could not be stored exactly, in the words of the command.
+
+        Returns:
+            One sentence for each entry of `changed_values`. More than four fields with the same reason share one
+            sentence.
+
+        """
         by_reason: dict[str, dict[str, int]] = {}
         for entry, count in self.changed_values.items():
             by_reason.setdefault(entry.rpartition(": ")[2], {})[entry] = count

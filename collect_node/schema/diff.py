@@ -11,11 +11,15 @@ DiffState = Literal["running", "equal", "repaired", "different", "incomplete"]
 
 
 class RowDifference(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One row that is not the same in source and sink.
+    """One row that is not the same in the source and in the sink.
 
-    - `kind`: "missing" from the sink, "extra" in the sink, "changed", or "duplicate" if the sink has its key twice.
-    - `key`: its key, as the sink names it. For a table without a key, the whole row.
-    - `columns`: those that differ, if it has changed.
+    Attributes:
+        kind: `"missing"` from the sink, `"extra"` in the sink, `"changed"`, or `"duplicate"` if the sink has its key
+            twice.
+        key: The values of its key, by the sink's names for the columns. In a table without a key, it is the whole row.
+        columns: The names of the columns that differ, if the row has changed.
+        repaired: Whether the row was repaired.
+
     """
 
     kind: str
@@ -25,20 +29,32 @@ class RowDifference(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class StreamDiff(msgspec.Struct, kw_only=True):
-    """The comparison of one table, collection or file with one sink. `name` is "" if the task has a single table.
+    """The comparison of one table, collection or file with one sink.
 
-    - `sink`: the index of the sink in the task. `site`: for a task with `sites`, the one that was compared.
-    - `rows`, `sink_rows`: how many were read from the source, after the transforms, and from the sink.
-    - `missing`, `extra`, `changed`: the rows that differ. `repaired` of them were then repaired.
-    - `columns`: for each column, the number of changed rows in which it differs.
-    - `newer`: rows that the next run will collect, because they are beyond the cursor.
-    - `kept`: rows that only the sink has, if the task never deletes. `superseded`: earlier versions, if it appends.
-    - `unsettled`: rows that kept changing in both the source and the sink. Their other columns are equal.
-    - `examples`: a few rows of the kinds "kept" and "unsettled".
-    - `rejected`: rows that cannot be read or transformed, so that a run makes them dead letters.
-    - `differences`: the rows that differ, up to a limit. `truncated` says that there are more.
-    - `error`: why the table, or a part of it, was not compared.
-    - `losses`: what a repair would destroy. The table is then repaired only with a confirmation.
+    Attributes:
+        name: The name of the table. It is empty if the task has only one.
+        sink: The index of the sink in the task, counted from 0.
+        site: For a task with `sites`, the name of the one that was compared.
+        state: The outcome for this table, with the same values as in `DiffResult`.
+        rows: The number of rows that were read from the source, after the transforms.
+        sink_rows: The number of rows that were read from the sink.
+        missing: The number of rows that the sink lacks.
+        extra: The number of rows that the sink should not have.
+        changed: The number of rows whose values differ.
+        repaired: The number of differing rows that were then repaired.
+        columns: For each column, the number of changed rows in which it differs.
+        newer: The number of rows beyond the cursor, which the next run will collect.
+        kept: The number of rows that only the sink has, if the task never deletes rows.
+        unsettled: The number of rows that kept changing in both the source and the sink. Their other columns are equal.
+        rejected: The number of rows that cannot be read or transformed, so that a run turns them into dead letters.
+        differences: The rows that differ, up to a limit.
+        truncated: Whether more rows differ than `differences` lists.
+        notes: Remarks about how the table was compared.
+        error: Why the table, or a part of it, was not compared.
+        superseded: The number of earlier versions of rows, if the task appends.
+        examples: A few of the rows that are counted in `kept` and `unsettled`.
+        losses: What a repair would destroy. If there are any, the table is repaired only with a confirmation.
+
     """
 
     name: str = ""
@@ -71,13 +87,26 @@ class StreamDiff(msgspec.Struct, kw_only=True):
 
 
 class DiffResult(msgspec.Struct, kw_only=True):
-    """One comparison of a task.
+    """The comparison of a task's source with its sinks.
 
-    - `state`: "different" if any row still differs; otherwise "incomplete" if something was not compared.
-    - `run`: the id of the comparison. `companion`: the id of the hidden task that runs it, for its shards and its log.
-    - `progress`, `rows`: the share that is done (0 to 1), and the rows that were read from the source so far.
-    - `error`: why the comparison has failed, or what it is waiting for.
-    - `target`: for a task with `[targets]`, the only one that was compared.
+    Attributes:
+        task: The id of the task.
+        name: The name of the task, if it has one.
+        run: The id of the comparison.
+        companion: The id of the hidden task that runs the comparison, and has its shards and its log.
+        state: `"running"` until it ends. Then it is `"different"` if any row still differs, or else `"incomplete"` if
+            something was not compared, or else `"repaired"` or `"equal"`.
+        quick: Whether values are compared only where the numbers of rows differ.
+        repair: Whether the rows that differ are rewritten.
+        scheduled: Whether the task's `[diff]` schedule has started it.
+        started_at: When it started.
+        finished_at: When it ended.
+        progress: The share that is done, from 0 to 1.
+        rows: The number of rows that were read from the source so far.
+        streams: The outcome for each table and sink.
+        error: Why the comparison has failed, or what it is waiting for.
+        target: For a task with `[targets]`, the id of the only one that was compared.
+
     """
 
     task: str
@@ -97,7 +126,15 @@ class DiffResult(msgspec.Struct, kw_only=True):
     target: str | None = None
 
     def list_losses(self, streams: Collection[str] | None = None) -> list[Loss]:
-        """List what a repair of the remaining differences would destroy. `streams`: their names; by default all."""
+        """List what a repair of the remaining differences would destroy.
+
+        Args:
+            streams: The names of the tables to consider. By default all are.
+
+        Returns:
+            The losses of the tables in which rows still differ.
+
+        """
         selected = (stream for stream in self.streams if streams is None or stream.name in streams)
         return [loss for stream in selected if stream.remaining for loss in stream.losses]
 

@@ -13,11 +13,14 @@ MAX_DESCRIBED_LOSSES = 20
 class Loss(msgspec.Struct, frozen=True, kw_only=True):
     """Data that an action would destroy, and that another run may not bring back.
 
-    - `effect`: what would happen, such as "the dead letters of orders would be deleted".
-    - `tables`: the tables, collections or folders that it concerns.
-    - `rows`: how many rows are at risk, or null if that is unknown. It is 0 if the loss does not consist of rows.
-    - `alternative`: another action that keeps the data, if there is one.
-    - `can_reload`: that action is a reload by key.
+    Attributes:
+        effect: What would happen, such as "the dead letters of orders would be deleted".
+        tables: The tables, collections or folders that it concerns.
+        rows: The number of rows that are at risk, or null if that is unknown. It is 0 if the loss does not consist of
+            rows.
+        alternative: Another action that keeps the data, if there is one.
+        can_reload: Whether that action is a reload by key, which `reload=True` chooses.
+
     """
 
     effect: str

@@ -6,7 +6,17 @@ from collect_node.schema.tasks import Run, Task
 
 
 class StreamResult(msgspec.Struct, kw_only=True):
-    """What a run has done with one table or collection. `records` were written, and `task` is the name of its task."""
+    """What a run has done with one table or collection.
+
+    Attributes:
+        name: The name of the table.
+        task: The name of its task.
+        state: The state of the table, as in `StreamStatus`.
+        records: The number of rows that were written.
+        dead_letters: The number of rows that were rejected.
+        error: Why the table was not copied, if it has failed.
+
+    """
 
     name: str
     task: str
@@ -17,16 +27,25 @@ class StreamResult(msgspec.Struct, kw_only=True):
 
 
 class RunResult(msgspec.Struct, kw_only=True):
-    """What a run has done. If several tasks were awaited, such as those of `sinks`, the counts are their sums.
+    """The outcome of a run, as `Client.run` and `Client.wait` return it.
 
-    - `state`: "succeeded", "partial" (there are dead letters, or some tables failed), "failed" or "cancelled". Until
-      the run ends it is "pending", "scheduled", "running" or "paused". Of several tasks, the worst state counts.
-    - `records`, `dead_letters`: the numbers of rows that were written, and that were rejected.
-    - `seconds`: the time from the start of the run to its end.
-    - `changed_values`: counts, by field and reason, of the values that could not be stored exactly.
-    - `error`, `code`, `remedy`: why the run did not succeed, a short and stable word for that, and what to do.
-    - `tasks`: the details. The `state`, `reason`, `run` and `streams` of each task are those of the awaited run.
-    - `outage`: while you wait, why no node answers. The other fields then repeat the last answer.
+    If several tasks were awaited, such as those of a task file with `sinks`, the counts are their sums.
+
+    Attributes:
+        state: `"succeeded"`, `"failed"`, `"cancelled"`, or `"partial"` if there are dead letters or some tables have
+            failed. Until the run ends, it is `"pending"`, `"scheduled"`, `"running"` or `"paused"`. Of several tasks,
+            the worst state counts.
+        records: The number of rows that were written.
+        dead_letters: The number of rows that were rejected.
+        seconds: The seconds from the start of the run to its end.
+        streams: The counts of each table, if the task copies several.
+        changed_values: The number of values that could not be stored exactly, by field and reason.
+        error: Why the run has not succeeded.
+        code: A short, stable word for the cause of `error`.
+        remedy: What to do about `error`, if that is known.
+        tasks: The details of each task. Its `state`, `reason`, `run` and `streams` are those of the awaited run.
+        outage: Why no node answers at the moment, during a wait. The other fields then repeat the last answer.
+
     """
 
     state: str

@@ -26,10 +26,16 @@ QUARANTINED = "quarantined"
 
 
 class RecordCounts(msgspec.Struct):
-    """What happened to the rows of a run or shard.
+    """The numbers of rows that a run, a table or a shard has read, written and left out.
 
-    `skipped` were dropped by a transform. `dead` were rejected and kept as dead letters. `dropped` counts, by reason,
-    those that the source left out. `changed_values` counts, by field and reason, values that were not stored exactly.
+    Attributes:
+        read: The rows that were read from the source.
+        written: The rows that were written.
+        skipped: The rows that a transform has dropped.
+        dead: The rows that were rejected, and are kept as dead letters.
+        dropped: The rows that the source has left out, by reason.
+        changed_values: The number of values that could not be stored exactly, by field and reason.
+
     """
 
     read: int = 0
@@ -72,21 +78,33 @@ class Forecast(msgspec.Struct, kw_only=True):
 class Run(msgspec.Struct, kw_only=True):
     """One execution of a task.
 
-    - `shards`: the number of its shards in each state.
-    - `progress`, `rate`, `eta_s`: the share that is done (0 to 1), rows per second, and estimated seconds left.
-      A run that has failed or never ends has no progress.
-    - `new_fields`: for each table, the fields that no earlier run had. It needs the transform `schema`.
-    - `held_back`: the new tables and columns that it has left out, because the task masks or drops a field.
-    - `schema_changes`: the columns that it has added to the sinks, or widened there.
-    - `error_code`: a short, stable word for the cause of `error`, once the run has ended.
-    - `fault`: `error` as a value. It is null if the run has failed under version 3.0.0.
-    - `warnings`: what to know about its result, for example that it was not read from one snapshot.
-    - `notes`: what needs no action, such as the options that its source has chosen.
-    - `sink_bytes_per_day`: the bytes of data files that the task has written into lake tables in the last 24 hours, as
-      of this run.
-    - `sink_wait`: why changes are not in a lake table yet, and until when.
-    - `notices`: some of the `warnings` and `schema_changes` as values, by their text.
-    - `hosts`: the names of the nodes that work on it now, or else of those that have worked on it.
+    Attributes:
+        id: The id of the run.
+        state: Its state, such as `"pending"`, `"running"`, `"succeeded"`, `"partial"`, `"failed"` or `"cancelled"`.
+        scheduled_at: When it was due.
+        started_at: When it started.
+        finished_at: When it ended.
+        shards: The number of its shards in each state.
+        records: The numbers of rows that it has read, written and rejected.
+        bytes: The approximate size of the rows that it has read, in bytes.
+        progress: The share that is done, from 0 to 1. It is null for a run that has failed, or that never ends.
+        rate: Its speed in rows per second.
+        eta_s: The estimated seconds until it ends.
+        error: Why it has not succeeded.
+        new_fields: For each table, the fields that no earlier run had. This needs the transform `schema`.
+        held_back: The new tables and columns that it has left out, because the task masks or drops a field.
+        anomalies: What is unusual about it, compared with earlier runs.
+        schema_changes: The columns that it has added to the sinks, or widened there, as sentences.
+        error_code: A short, stable word for the cause of `error`, once the run has ended.
+        warnings: What you should know about its result, for example that it was not read from one snapshot.
+        sink_bytes_per_day: The bytes of data files that the task has written into lake tables in the last 24 hours, as
+            of this run.
+        sink_wait: Why changes are not yet in a lake table, and until when.
+        fault: The parts of `error`, for programs. It is null if the run has failed under version 3.0.0.
+        notices: The parts of some `warnings` and `schema_changes`, for programs, by their text.
+        hosts: The names of the nodes that work on it now, or else of those that have worked on it.
+        notes: Remarks that need no action, such as the options that its source has chosen.
+
     """
 
     id: str
@@ -115,7 +133,7 @@ class Run(msgspec.Struct, kw_only=True):
     notes: list[str] = []
 
     def find_notice(self, text: str) -> Notice | None:
-        """Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
+        """Internal. Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
         return self.notices.get(text)
 
 
@@ -133,15 +151,24 @@ class PrunedRuns(msgspec.Struct):
 
 
 class StreamStatus(msgspec.Struct, kw_only=True):
-    """One table of a task, in the last run that was planned. `name` is "" if the task has only one.
+    """One table of a task, in the last run that was planned.
 
-    - `state`: that of a run, or "skipped", or "missing" if the source does not have the table.
-    - `mode`, `write_modes`: how it is read ("full" or "incremental"), and how each sink writes it.
-    - `key`: the fields by which the sinks recognise its rows.
-    - `cursor_field`, `cursor`: the field that grows, and the value after which the next run continues.
-    - `label`: what stands for `{stream}` in the sinks, if that is not the name.
-    - `warnings`: why it is collected differently from the rest of the task.
-    - `dead_letters`: its rejected rows of all runs that still wait to be replayed or discarded.
+    Attributes:
+        name: The name of the table. It is empty if the task has only one.
+        state: One of the states of a run, or `"skipped"`, or `"missing"` if the source does not have the table.
+        mode: How it is read, which is `"full"` or `"incremental"`.
+        write_modes: How each sink writes it, such as `"upsert"`.
+        key: The names of the fields by which the sinks recognise its rows.
+        cursor_field: The name of the field by which new rows are found.
+        cursor: The value of that field after which the next run continues.
+        records: The numbers of its rows in that run.
+        bytes: The approximate size of these rows, in bytes.
+        dead_letters: The number of its rejected rows, from all runs, that still wait to be replayed or discarded.
+        error: Why it has failed.
+        warnings: Why it is collected differently from the rest of the task.
+        label: The text that replaces `{stream}` in the sinks, if that is not its name.
+        fault: The parts of `error`, for programs.
+
     """
 
     name: str
@@ -280,35 +307,63 @@ class AvoidedHost(msgspec.Struct, kw_only=True):
 
 
 class Task(msgspec.Struct, kw_only=True):
-    """A task and its latest run.
+    """A task of the mesh, with its state and its latest run.
 
-    - `label`: what it fetches, in a few words and without credentials, such as "api.example.org/orders?page=7".
-    - `state`, `reason`: its state, and an explanation of it. `TERMINAL` has the states in which a task has ended.
-    - `reason_code`: the kind of the reason, for programs: "no-node", "quarantined", "stopping" (it is paused, but
-      shards still commit), "retrying", "waiting", "last-run", or "" for any other.
-    - `status`: how it is doing. This is the state, unless one of these says more: "healthy" (it waits for its next run,
-      and the last one has copied everything), "streaming", "partial", "late", "retrying", "failing" or "blocked".
-    - `copied_at`: the start of the last run in which no table has failed. A replay of dead letters does not count.
-    - `revision`: grows when the task is changed. Send it as If-Match to detect a concurrent change.
-    - `steward`: the id of the node that schedules it.
-    - `lag_s`: the age of a scheduled task's data, in seconds since its last good run began.
-    - `lag_records`: for a log of messages, about how many are not in the sinks yet. It is measured every ten seconds.
-    - `late_s`: the seconds by which a run is overdue.
-    - `last_run`, `last_error`: the state and error of the last run that has ended, even while the next one runs.
-      `last_fault`: that error as a value, with its host. `reason_fault`: the same for an error that `reason` quotes.
-    - `dead_letters`: the rejected rows of all runs that still wait to be replayed or discarded.
-    - `streams`: one entry for each table or collection. It is filled only when a single task is read.
-    - `started_run`: in the answer to a run, a retry or a repeated submit, the id of the run that the request started.
-    - `changes`: the lag and the tables of a task with change data capture, from its first checkpoint on.
-    - `source`, `sinks`: where it reads and writes. They are filled when tasks are listed or read.
-    - `recent_runs`: the last 12 runs that have ended, oldest first. It is filled when tasks are listed or read.
-    - `sites`: for a task with `sites`, how they are doing. It is filled when tasks are listed or read.
-    - `targets`: for a task with `[targets]`, how they are doing. `copied_at` and `lag_s` are those of the stalest one.
-    - `avoided_hosts`: the hosts that get its jobs only if no other can take them, or to see whether they are repaired.
-    - `hosts`: the names of the nodes that run it now, or have run it last.
-    - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
-    - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
-    - `batch`: the name of the batch that it belongs to.
+    Attributes:
+        id: The id of the task.
+        name: Its name, if it has one.
+        tenant: The tenant that owns it.
+        region: The region that it belongs to.
+        mode: How it reads its source, such as `"full"`, `"incremental"` or `"range"`.
+        priority: Its priority, as in the task file.
+        state: `"pending"`, `"scheduled"`, `"running"` or `"paused"`. Once it has ended, it is `"succeeded"`,
+            `"partial"`, `"failed"` or `"cancelled"`.
+        reason: An explanation of its state, for people.
+        revision: A number that grows when the task is changed. Send it as `if_match`, or as the header If-Match, to
+            detect a concurrent change.
+        created_at: When it was submitted.
+        updated_at: When it was last updated.
+        next_run_at: When its next run is due, if one is planned.
+        steward: The id of the node that schedules it.
+        spec: Its definition, with the keys of a task file.
+        run: Its latest run, if it has had one.
+        as_of: The time at which this description was true.
+        warnings: What you should know about the task, or about the request that returned it.
+        forecast: The rows and the seconds that earlier runs predict for the current or the next run.
+        lag_s: The age of a scheduled task's data, in seconds since its last good run began.
+        lag_records: For a log of messages, about how many are not yet in the sinks. It is measured every ten seconds.
+        late_s: The seconds by which a run is overdue.
+        pruned: The totals of the old runs that are no longer listed.
+        last_run: The state of the last run that has ended, even while the next one runs.
+        last_error: The error of that run.
+        dead_letters: The number of rejected rows, from all runs, that still wait to be replayed or discarded.
+        streams: One entry for each table or collection. It is filled only when a single task is read.
+        started_run: In the response to a run, a retry or a repeated submit, the id of the run that the request has
+            started.
+        changes: The lag and the tables of a task with change data capture, from its first checkpoint on.
+        source: Where it reads, in a few words. It is filled when tasks are listed or read.
+        sinks: Where it writes, in a few words. It is filled when tasks are listed or read.
+        recent_runs: The last 12 runs that have ended, the oldest first. It is filled when tasks are listed or read.
+        sites: For a task with `sites`, a summary of their states. It is filled when tasks are listed or read.
+        lost_edits: The changes that have lost against concurrent edits. The next replacement of its definition clears
+            the list.
+        superseded_by: The id of the task that keeps the name, if this one was paused because both have the same name.
+        status: Its health in one word. This is its state, unless `"streaming"`, `"partial"`, `"late"`, `"retrying"`,
+            `"failing"` or `"blocked"` says more. It is `"healthy"` if the task waits for its next run, and the last one
+            has copied everything.
+        copied_at: The start of the last run in which no table has failed. A replay of dead letters does not count.
+        last_fault: The parts of `last_error`, including its host, for programs.
+        reason_code: The kind of `reason`, for programs. It is `"no-node"`, `"quarantined"`, `"retrying"`, `"waiting"`,
+            `"last-run"`, `"stopping"` while a paused task still commits, or empty for any other reason.
+        reason_fault: The parts of an error that `reason` quotes, for programs.
+        targets: For a task with `[targets]`, a summary of their states. `copied_at` and `lag_s` are then those of the
+            stalest target.
+        hosts: The names of the nodes that run it now, or have run it last.
+        avoided_hosts: The hosts on which it has failed. They get its work only if no other host can take it, or to see
+            whether they are repaired.
+        batch: The name of the batch that it belongs to.
+        label: What it fetches, in a few words and without credentials, such as `api.example.org/orders?page=7`.
+
     """
 
     id: str
@@ -358,7 +413,7 @@ class Task(msgspec.Struct, kw_only=True):
 
     @property
     def has_only_steps(self) -> bool:
-        """Whether `spec` has neither `source` nor `sink`."""
+        """Internal. Whether `spec` has neither `source` nor `sink`."""
         return "steps" in self.spec and "source" not in self.spec
 
 
@@ -494,9 +549,16 @@ class ResultPage(msgspec.Struct, kw_only=True):
 
 
 class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """One invalid field of a request. `pointer` is its JSON pointer in the body. A secret `value` is shown as "***".
+    """One invalid field of a request.
 
-    `code`: a stable word for some kinds of errors, such as "missing" or "unknown" for an option of a plugin.
+    Attributes:
+        pointer: The JSON pointer of the field in the body of the request, such as `/source/path`.
+        message: What is wrong with it.
+        value: The value that was given. A secret is shown as `***`.
+        allowed: The values that would be valid, as a list or as a description.
+        remedy: What to do about it.
+        code: A stable word for some kinds of errors, such as `"missing"` or `"unknown"` for an option of a plugin.
+
     """
 
     pointer: str
@@ -508,10 +570,19 @@ class ProblemItem(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class Problem(msgspec.Struct, kw_only=True):
-    """An error response (RFC 9457). `state_changed` is true if the failed request has changed something.
+    """The reason why the mesh has refused a request, in the format of RFC 9457.
 
-    With status 428, `losses` lists what the request would destroy. Repeat it with `yes=true` to accept that.
-    `fault` is the error of a source that has failed in a trial.
+    Attributes:
+        type: A URN for the kind of problem. Its last part is the `code` of the client's exception.
+        title: The kind of problem, in a few words.
+        status: The HTTP status code.
+        detail: The explanation, for people.
+        request_id: The id of the request.
+        state_changed: Whether the request has changed something, although it has failed.
+        errors: Each invalid field of the request.
+        losses: With status 428, what the request would destroy. Repeat it with `yes` to accept that.
+        fault: The parts of the error of a source that has failed in a trial, for programs.
+
     """
 
     type: str
@@ -526,21 +597,33 @@ class Problem(msgspec.Struct, kw_only=True):
 
 
 class RejectedLine(msgspec.Struct, kw_only=True):
-    """A line of a bulk submit that was refused. Lines count from 1."""
+    """A line of a bulk submit that was refused.
+
+    Attributes:
+        line: The number of the line, counted from 1.
+        problem: Why it was refused.
+
+    """
 
     line: int
     problem: Problem
 
 
 class BulkSubmitResult(msgspec.Struct, kw_only=True):
-    """The result of a bulk submit.
+    """The outcome of submitting many tasks in one request.
 
-    `ids` has the id of each line's task, or null if it was refused. `durability` is the number of disks that hold them.
-    `warnings` say on which hosts their local paths are, and whether each has a `limits.rate` for itself.
+    Attributes:
+        accepted: The number of lines that were accepted.
+        ids: The id of each line's task, in order, or null if the line was refused.
+        rejected: The lines that were refused, with the reasons.
+        durability: The number of disks that hold the tasks.
+        warnings: Remarks about the tasks, such as on which hosts their local paths are, or that each has a
+            `limits.rate` for itself.
+        batch: The name of the batch of the tasks, if they are all in the same one. Those in `unbatched` do not count.
+        batches: The names of all their batches, by tenant.
+        unbatched: The ids of the tasks that have joined no batch, because they recur or existed before. Each has the id
+            of the run that the request has started, if any.
 
-    `batch` is the batch of the tasks, if they are all in one, not counting those in `unbatched`. `batches` lists all of
-    their batches by tenant. `unbatched` has the ids of the tasks that have joined none, because they recur or existed
-    before, each with the id of the run that the request has started, if any.
     """
 
     accepted: int
@@ -701,10 +784,26 @@ class FailureSummary(msgspec.Struct, kw_only=True):
 
 
 class DeadLetterItem(msgspec.Struct, kw_only=True):
-    """A row that was rejected. Edit `record` and replay it with `retry`.
+    """A dead letter, which is a row that was rejected. You can edit its `record`, and replay it with a retry.
 
-    `column` is the field of the row that `reason` names, if it names one. `cause` is the id of its group.
-    A value that the task masks or drops is shown as `***`. If you leave it so, a replay uses the stored value.
+    Attributes:
+        version: The version of this format.
+        id: The id of the dead letter.
+        task: The id of its task.
+        run: The id of the run that has rejected the row.
+        shard: The shard that has read the row.
+        stream: The name of its table.
+        position: The position in the source near which it was read.
+        step: The step of the task that has rejected it, such as the source, a transform or a sink.
+        code: A short, stable word for the cause.
+        reason: Why it was rejected, for people.
+        attempts: How often it was tried.
+        at: When it was rejected.
+        record: The row. A value that the task masks or drops is shown as `***`. If you leave it so, a replay uses the
+            stored value.
+        column: The field of the row that `reason` names, if it names one.
+        cause: The id of its group of dead letters with the same table, column and cause.
+
     """
 
     version: int
@@ -822,18 +921,32 @@ class VerifyLine(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class TaskPage(ResultPage, kw_only=True):
-    """A page of tasks."""
+    """One page of a list of tasks.
+
+    Attributes:
+        items: The tasks.
+        next: The cursor of the following page, or null on the last page.
+        partial: Whether tasks may be absent, because a part of the mesh has not answered.
+        missing: The slots, which are the partitions of the tasks, for which no node has answered.
+
+    """
 
     items: list[Task]
 
     def explain_missing(self) -> str:
-        """Say which part of the mesh is absent from a `partial` page."""
+        """Internal. Say which part of the mesh is absent from a `partial` page."""
         slots = f"{len(self.missing):,} of the slots, such as {self.missing[0]}"
         return f"tasks may be missing: no node answered for {slots}; try again when all nodes answer"
 
 
 class DeadLetterPage(ResultPage, kw_only=True):
-    """A page of dead letters."""
+    """One page of the dead letters of a task.
+
+    Attributes:
+        items: The dead letters.
+        next: The cursor of the following page, or null on the last page.
+
+    """
 
     items: list[DeadLetterItem]
 
