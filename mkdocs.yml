@@ -35,6 +35,26 @@ theme:
 plugins:
   - search:
       separator: '[\s\-_.,:;!?=/()\[\]"`]+'
+  - autorefs:
+      link_titles: false  # they would show the private modules
+  - mkdocstrings:
+      enable_inventory: false
+      handlers:
+        python:
+          options:
+            extensions: [tests/docs/public_api.py]
+            docstring_options: {returns_multiple_items: false}
+            docstring_section_style: list
+            filters: ["!^_", "^__call__$"]
+            group_by_category: false
+            heading_level: 3
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
 
 markdown_extensions:
   - tables
@@ -95,6 +115,9 @@ nav:
       - Commands: commands.md
       - Python client: client.md
       - Writing a plugin: writing-plugins.md
+      - Plugin API: api/plugins.md
+      - Client API: api/client.md
+      - Results of the client: api/results.md
       - Types: types.md
       - Database privileges: privileges.md
       - Structure in a migration: migration-structure.md

@@ -51,6 +51,11 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     return LINK.sub(lambda link: os.path.relpath(_find_uri((origin.parent / link[0]).resolve()), uri.parent), markdown)
 
 
+def on_post_page(output: str, **_: object) -> str:
+    """Drop the tooltips in which the API reference would name the private module of a type that has no entry."""
+    return re.sub(r' title="collect_node\._plugin\.[\w.]*"', "", output)
+
+
 def _find_uri(path: Path) -> str:
     if path.is_relative_to(DOCS):
         return str(path.relative_to(DOCS))

@@ -19,7 +19,7 @@ BLOCKS = {
     ("cache.md", "promql"): 1,  # tests/node/services/metrics/test_prometheus.py
     ("architecture.md", "diff"): 1,  # test_stage_example.py
     ("architecture.md", "python"): 1,  # test_stage_example.py
-    ("client.md", "python"): 3,  # test_client.py
+    ("client.md", "python"): 2,  # test_client.py
     ("connections.md", "sh connections"): 6,  # test_connections.py
     ("connections.md", "toml connections"): 1,  # test_connections.py
     ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
