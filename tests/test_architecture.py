@@ -29,7 +29,7 @@ pytestmark = pytest.mark.costly
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
-EXAMPLE = ROOT / "examples" / "plugin"
+EXAMPLE = ROOT / "examples" / "ftp"
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "ctypes", "fcntl", "glob", "io", "logging", "multiprocessing", "os", "pathlib",
     "psutil", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "structlog", "subprocess",
@@ -397,7 +397,8 @@ def test_the_tui_speaks_http_only() -> None:
 
 def test_the_plugin_example_needs_the_api_only() -> None:
     """A third party's package builds on `collect_node.plugin` alone."""
-    known = ("collect_node.plugin", "collect_example", "collect_acme", "plugins.starter", "msgspec", "pytest")
+    own_packages = ("collect_ftp", "collect_acme", "plugins.starter")
+    known = ("collect_node.plugin", *own_packages, "msgspec", "pyftpdlib", "pytest")
     for path in (
         list_sources(EXAMPLE) + list_sources(EXAMPLE.with_name("acme")) + list_sources(ROOT / "plugins" / "starter")
     ):

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.tools.reference import PAGES, ROOT
 
 DOCS = ROOT / "docs"
-PLUGIN = ROOT / "examples" / "plugin"
+FTP_EXAMPLE = ROOT / "examples" / "ftp"
 DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
 ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 JOBS = [
@@ -32,7 +32,7 @@ INSTALL_PAGES = [
     DOCS / "internals" / "releasing.md",
     DOCS / "install.md",
     DOCS / "writing-plugins.md",
-    PLUGIN / "README.md",
+    FTP_EXAMPLE / "README.md",
 ]
 """Their commands install packages. `make install-test` runs them."""
 

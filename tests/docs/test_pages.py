@@ -28,7 +28,7 @@ from plugins.registry import PluginInfo
 from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.shared.options.reference import describe_tables
-from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
+from tests.docs.blocks import ALL_PAGES, DOCS, FTP_EXAMPLE, read_blocks, read_examples
 from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page, render_full_help
 
 TOML = {
@@ -47,46 +47,19 @@ FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"
 """Some examples of single keys need these beside them."""
 
 GUIDE_TESTS = """
-import pytest
-
-from collect_node.plugin import CollectRequest, RecordsRefused, SinkContext
-from collect_node.plugin.testing import make_context
+from collect_node.plugin import CollectRequest
+from collect_node.plugin.testing import check_transform
 
 
 def test_typed_sources() -> None:
     for name, records in SHOP.items():
         request = CollectRequest(task="task", run="run", stream=name)
         asyncio.run(check_source(ShopSource, PluginOptions(), request=request, expected=records))
-    assert len(asyncio.run(check_source(NumberSource, PluginOptions()))) == 100
 
 
-def test_table(tmp_path: Path) -> None:
-    sink = TableSink()
-    asyncio.run(sink.initialize(make_context(JournalOptions(path="orders"), roots=FolderRoots(tmp_path))))
-    asyncio.run(sink.open(SinkContext(task="task", run="run", shard="0")))
-    asyncio.run(sink.write(Batch("orders", SHOP["orders"], None, 2, schema=SCHEMAS["orders"])))
-    with pytest.raises(RecordsRefused, match="would be rounded"):
-        asyncio.run(sink.write(Batch("orders", [{"id": 3, "total": "1.005"}], 2, 3, schema=SCHEMAS["orders"])))
-    assert len((tmp_path / "orders/0/rows.jsonl").read_text().splitlines()) == 2
-
-
-def test_changed_values(tmp_path: Path) -> None:
-    sink, counts = ShortJournalSink(), []
-    context = make_context(JournalOptions(path="journal"), roots=FolderRoots(tmp_path))
-    asyncio.run(sink.initialize(msgspec.structs.replace(context, count_changed_values=lambda *c: counts.append(c))))
-    asyncio.run(sink.write(Batch("", [{"subject": "x" * 21}, {"subject": "x"}], None, 2)))
-    assert counts == [("subject", "a text was cut to 20 characters", 1)]
-
-
-def test_new_mail(tmp_path: Path) -> None:
-    from collect_node.plugin import Since
-
-    test_mail(tmp_path)
-    request = CollectRequest(task="t", run="r", mode="incremental", since=Since("", 15))
-    found = asyncio.run(
-        check_source(NewMailSource, MailOptions(path="inbox.mbox"), roots=FolderRoots(tmp_path), request=request)
-    )
-    assert [record["subject"] for record in found] == ["15", "16", "17", "18", "19"]
+def test_lower() -> None:
+    records = asyncio.run(check_transform(LowerTransform, LowerOptions(field="from"), [{"from": "Ada"}]))
+    assert records == [{"from": "ada"}]
 """
 """More tests for the plugins of the guide. The page leaves them out, because they show nothing new to a reader."""
 
@@ -113,9 +86,8 @@ def test_help_and_options_say_table_row_and_sink() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("name", [*TOML, *FILES])
-def test_an_example_is_accepted(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_example_is_accepted(name: str, tmp_path: Path) -> None:
     """A task by the checker of a node, and by that of its configuration what belongs there."""
-    monkeypatch.syspath_prepend(PLUGIN)
     text = TOML.get(name) or FILES[name]
     table = fill_variables(tomllib.loads(text), {}, name)
     if "source" in table or "steps" in table:
@@ -149,7 +121,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         policy=CALLER_POLICY if "limit" in table else NODE_POLICY,
     )
     try:
-        SpecChecker(load_project_plugins(ROOT, PLUGIN), facts).check_file(table)
+        SpecChecker(load_project_plugins(ROOT), facts).check_file(table)
     except InvalidSpec as refused:
         pytest.fail("\n".join(f"{item.pointer}: {item.message} ({item.remedy})" for item in refused.items))
 
@@ -178,7 +150,13 @@ def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert "7 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_the_guide_quotes_the_example_package_exactly() -> None:
+    """tests/plugins/test_example_package.py runs that code."""
+    [quotation] = read_blocks(DOCS / "writing-plugins.md", "python ftp")
+    assert quotation in (FTP_EXAMPLE / "collect_ftp" / "source.py").read_text()
 
 
 @pytest.mark.costly
@@ -224,8 +202,7 @@ def test_a_plugin_accepts_the_examples_of_its_options(info: PluginInfo) -> None:
         assert not [each for each in problems if f"{each.pointer}/".startswith(f"{pointer}/")]
 
 
-def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(PLUGIN)
+def test_a_task_accepts_the_examples_of_its_keys() -> None:
     for _, table in _iter_option_examples(build_schema(TaskFile)):
         ((key, value),) = table.items()
         task: dict[str, Any] = {

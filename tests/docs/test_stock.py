@@ -50,7 +50,8 @@ BLOCKS = {
     ("tasks-in-git.md", "python"): 1,  # test_tutorials.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
     ("warehouses.md", "toml dlt"): 2,  # tests/interop/check_dlt.py
-    ("writing-plugins.md", "python"): 12,  # test_pages.py
+    ("writing-plugins.md", "python"): 7,  # test_pages.py
+    ("writing-plugins.md", "python ftp"): 1,  # test_pages.py
     ("writing-plugins.md", "toml pyproject"): 2,  # below
 }
 FILES = (
@@ -63,7 +64,7 @@ FILES = (
     r"deploy/(Containerfile|compose\.yaml|kubernetes/(kustomization|network|nodes)\.yaml)",  # make deploy-test
     r"deploy/haproxy\.cfg",  # test_haproxy.py
     r"monitoring/(dashboard\.json|prometheus\.yml|rules\.yml)",  # test_prometheus.py
-    r"(plugin|acme)/.*",  # tests/plugins/test_example_package.py
+    r"(ftp|acme)/.*",  # tests/plugins/test_example_package.py and test_example_system.py
     r".*(__pycache__/.*|cluster\.key)|deploy/work/.*",  # not in the repository
 )
 TUTORIAL_COMMANDS = "".join(text for page in ALL_PAGES if page not in GUIDES for text in read_blocks(page, "sh"))

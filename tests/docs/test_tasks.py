@@ -4,7 +4,6 @@ import asyncio
 import re
 import secrets
 import subprocess
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,7 @@ import pytest
 from node.app import NodeApp
 from node.config.config import load_config
 from tests.docs import shop
-from tests.docs.blocks import DOCS, GUIDES, PLUGIN, read_blocks, read_node_configs
+from tests.docs.blocks import DOCS, GUIDES, read_blocks, read_node_configs
 from tests.docs.tasks import (
     TASKS,
     WITH_CLICKHOUSE,
@@ -25,7 +24,6 @@ from tests.docs.tasks import (
 )
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import ScratchDatabase, mysql, postgres
-from tests.plugins.packages import build_wheel
 from tests.plugins.queues import ScratchQueue
 from tests.scenarios.mesh import Mesh
 from tests.support.servers import find_program
@@ -69,9 +67,6 @@ def test_a_node_starts_with_each_configuration(page: Path, tmp_path: Path) -> No
 
 async def test_the_example_tasks_for_files_and_the_web_collect_records(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, "a")
-    with zipfile.ZipFile(build_wheel(PLUGIN, tmp_path)) as wheel:
-        wheel.extractall(tmp_path / "packages")
-    mesh.nodes[0].tree = tmp_path / "packages"
     with mesh.config.open("a") as config:
         config.write('[exec.programs]\norders = ["python3", "./root/orders.py"]\n')
     page = DOCS / "plugins" / "python.md"

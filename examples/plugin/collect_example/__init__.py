@@ -1,1 +1,0 @@
-"""An example of a plugin package: the source `dates` and the transform `pick`."""
