@@ -3,6 +3,9 @@
 It stores the rows and the position of their shard in one transaction. So each row is stored once, even if a node
 dies. If your system has no transactions, subclass `AppendSink` instead, and keep only `write`.
 
+The methods may block, because the node calls them in a thread. All methods of one instance share that thread, as
+`sqlite3` requires.
+
 To support more, add a capability to the base classes: `Comparable` for `collect diff`, `Erasable` for erasure and
 retention, or `Verifiable` to notice lost rows. See "Capabilities" in the guide.
 """
@@ -49,26 +52,26 @@ class StarterSink(Sink[SinkOptions]):
         """List the files that it writes. The node checks them at submit."""
         return (options.path,)
 
-    async def initialize(self, context: PluginContext) -> None:
+    def initialize(self, context: PluginContext) -> None:
         """Open connections here. `context` has the options and what the node provides."""
-        await super().initialize(context)
+        super().initialize(context)
         file = context.roots.resolve(self.options.path)
         file.parent.mkdir(parents=True, exist_ok=True)
         self._db = sqlite3.connect(file, isolation_level=None, timeout=60)
         self._db.executescript(TABLES)
         self._records: list[Record] = []
 
-    async def open(self, context: SinkContext) -> Checkpoint:
+    def open(self, context: SinkContext) -> Checkpoint:
         """Return how far this shard has been stored."""
         self._shard = (context.task, context.run, context.shard)
         self._generation = context.generation
         return Checkpoint(self._read_position())
 
-    async def write(self, batch: Batch) -> None:
+    def write(self, batch: Batch) -> None:
         """Keep the rows for the next commit. To refuse one, raise `RecordError` before you take any."""
         self._records += batch.records
 
-    async def commit(self, expected: Position, to: Checkpoint) -> None:
+    def commit(self, expected: Position, to: Checkpoint) -> None:
         """Store the rows, unless another node has worked on the same shard. Its rows then win."""
         records = self._records
         self._records = []
@@ -80,7 +83,7 @@ class StarterSink(Sink[SinkOptions]):
             self._db.executemany("INSERT INTO written VALUES (?, ?, ?, ?, 0, ?)", rows)
             self._db.execute("REPLACE INTO positions VALUES (?, ?, ?, ?)", (*self._shard, json.dumps(to.position)))
 
-    async def publish(self, run: RunSummary) -> None:
+    def publish(self, run: RunSummary) -> None:
         """Make the rows of a run visible at once. They replace older ones if the run or a changed task says so.
 
         It may be called again, on any node.
@@ -95,7 +98,7 @@ class StarterSink(Sink[SinkOptions]):
             shards = [(run.task, run.run, shard) for shard in run.shards]
             self._db.executemany("UPDATE written SET published = 1 WHERE (task, run, shard) = (?, ?, ?)", shards)
 
-    async def shutdown(self) -> None:
+    def shutdown(self) -> None:
         """Close connections here. It may be called twice."""
         self._db.close()
 

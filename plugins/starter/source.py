@@ -1,9 +1,11 @@
 """A working source to start from. To read your own system, change `SourceOptions` and `_read_records_after`.
 
 If your system cannot continue after a position, subclass `RecordSource` instead, which needs only `read_records`.
+
+The methods may block, because the node calls them in a thread. All methods of one instance share that thread.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Annotated
 from zoneinfo import ZoneInfo, available_timezones
@@ -20,12 +22,12 @@ class SourceOptions(PluginOptions, kw_only=True):
 class StarterSource(Source[SourceOptions]):
     """Time zones and their offsets from UTC."""
 
-    async def initialize(self, context: PluginContext) -> None:
+    def initialize(self, context: PluginContext) -> None:
         """Open connections here. `context` has the options and what the node provides."""
-        await super().initialize(context)
+        super().initialize(context)
         self._names = sorted(name for name in available_timezones() if name.startswith(self.options.area))
 
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+    def collect(self, context: CollectContext) -> Iterator[Batch]:
         """Continue after `context.resume`. The position of a batch is the name of its last time zone."""
         position = context.resume
         while records := self._read_records_after(position or "", context.batch_records):

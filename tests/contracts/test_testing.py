@@ -3,7 +3,7 @@
 import itertools
 import json
 import sqlite3
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
@@ -21,6 +21,7 @@ from collect_node.plugin import (
     PluginOptions,
     RunSummary,
     ShardPlan,
+    Sink,
     SinkContext,
     Transform,
 )
@@ -48,14 +49,13 @@ class UnstablePlanSource(StarterSource):
 
 
 class IgnoresResumeSource(StarterSource):
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        async for batch in super().collect(msgspec.structs.replace(context, resume=None)):
-            yield batch
+    def collect(self, context: CollectContext) -> Iterator[Batch]:
+        yield from super().collect(msgspec.structs.replace(context, resume=None))
 
 
 class UncancellableSource(StarterSource):
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        async for batch in super().collect(context):
+    def collect(self, context: CollectContext) -> Iterator[Batch]:
+        for batch in super().collect(context):
             try:
                 yield batch
             except GeneratorExit:
@@ -102,8 +102,8 @@ def read_stored(file: Path) -> list[dict[str, Any]]:
 class NeverReplacingSink(StarterSink):
     """A full run does not replace the one before."""
 
-    async def publish(self, run: RunSummary) -> None:
-        await super().publish(msgspec.structs.replace(run, replaces=False))
+    def publish(self, run: RunSummary) -> None:
+        super().publish(msgspec.structs.replace(run, replaces=False))
 
 
 @pytest.mark.costly
@@ -122,7 +122,7 @@ async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> No
 
 
 async def test_the_starter_sink_keeps_all_digits(tmp_path: Path) -> None:
-    sink = StarterSink()
+    sink: Sink = StarterSink()
     await sink.initialize(make_context(SinkOptions(path="a.db"), roots=FolderRoots(tmp_path)))
     await sink.open(SinkContext(task="task", run="run", shard="0"))
     await sink.write(Batch("", [{"price": Decimal("0.12345678901234567890")}], None, 1))

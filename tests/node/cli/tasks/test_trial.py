@@ -94,7 +94,7 @@ class PasswordLeakingSource(StarterSource):
     class Options(PluginOptions, kw_only=True):
         password: Secret
 
-    async def initialize(self, context: PluginContext) -> None:
+    def initialize(self, context: PluginContext) -> None:
         raise ValueError(f"cannot sign in with {context.options.password}")
 
 
