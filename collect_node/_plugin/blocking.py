@@ -105,11 +105,7 @@ class BlockingCall:
 
     def wait_for(self, awaitable: Awaitable[T]) -> T:
         """From within the call, await something in the event loop, and return its result."""
-
-        async def wait() -> T:
-            return await awaitable
-
-        self._awaited = awaited = asyncio.run_coroutine_threadsafe(wait(), self._loop)
+        self._awaited = awaited = asyncio.run_coroutine_threadsafe(_await_result(awaitable), self._loop)
         if self.is_cancelled:
             awaited.cancel()
 
@@ -143,6 +139,13 @@ class _PluginThread(threading.Thread):
 
 class _CurrentCall(threading.local):
     call: BlockingCall | None = None
+    is_direct = False
+    """Whether a plain method is running that was called without an event loop, as by its author's own test."""
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the running code belongs to a plain method, and so cannot await."""
+        return self.call is not None or (self.is_direct and not _is_in_event_loop())
 
 
 _current = _CurrentCall()
@@ -166,11 +169,17 @@ def run_async(awaitable: Awaitable[T]) -> T:
             has started itself.
 
     """
-    if _current.call is None:
+    if not _current.is_plain:
         if inspect.iscoroutine(awaitable):
             awaitable.close()
         raise RuntimeError("run_async works only in a plain method that the node calls; in an `async def`, use await")
+    if _current.call is None:
+        return asyncio.run(_await_result(awaitable))
     return _current.call.wait_for(awaitable)
+
+
+async def _await_result(awaitable: Awaitable[T]) -> T:
+    return await awaitable
 
 
 def raise_if_cancelled() -> None:
@@ -204,7 +213,7 @@ def may_block(method: Callable[P, T]) -> Callable[P, T | Any]:
     @functools.wraps(method)
     def call(*arguments: P.args, **keywords: P.kwargs) -> Any:
         coroutine = method(*arguments, **keywords)
-        return coroutine if _current.call is None else run_async(coroutine)
+        return run_async(coroutine) if _current.is_plain else coroutine
 
     return call
 
@@ -243,8 +252,16 @@ def _wrap_method(method: Callable[..., Any], run_in_thread: Callable[..., Any]) 
     @functools.wraps(method)
     def call(plugin: object, /, *arguments: Any, **keywords: Any) -> Any:
         function = functools.partial(method, plugin, *arguments, **keywords)
-        # Without an event loop, the caller is another plain method or a test, and expects the result itself.
-        return run_in_thread(plugin, function=function) if _is_in_event_loop() else function()
+        if _is_in_event_loop():
+            return run_in_thread(plugin, function=function)
+
+        # The caller is another plain method or a test, and expects the result itself.
+        was_direct = _current.is_direct
+        _current.is_direct = True
+        try:
+            return function()
+        finally:
+            _current.is_direct = was_direct
 
     setattr(call, _WRAPPER, True)
     return call

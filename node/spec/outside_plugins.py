@@ -7,8 +7,8 @@ may have different versions of it. Each node therefore announces the names of it
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from node.spec import diff_tasks
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec import diff_tasks
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.stream_sources import list_stream_options
 from node.spec.streams import list_all_transforms

@@ -230,3 +230,19 @@ async def test_a_coroutine_behind_a_plain_decorator_is_awaited() -> None:
 async def test_run_async_is_refused_in_the_event_loop() -> None:
     with pytest.raises(RuntimeError, match="use await"):
         run_async(asyncio.sleep(0))
+
+
+def test_a_test_can_call_the_plain_methods_without_an_event_loop() -> None:
+    class DirectSource(RecordSource[PluginOptions]):
+        def initialize(self, context: PluginContext) -> None:
+            super().initialize(context)
+            run_async(context.budget.take(3))
+
+        def read_records(self) -> list[Record]:
+            return [{"options": self.options}]
+
+    source = DirectSource()
+    context = make_context("the options")
+    source.initialize(context)
+    assert source.read_records() == [{"options": "the options"}]
+    assert vars(context.budget) == {"taken": 3}

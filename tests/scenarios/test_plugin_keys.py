@@ -1,6 +1,5 @@
 """An outside source declares its primary key in the schema of its batches. SQLite judges each copy."""
 
-from tests.support.waiting import HANG_TIMEOUT
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ import pytest
 from tests.scenarios.mesh import Mesh
 from tests.support.keyed_source import CODE, STREAMS_CODE, KeyedDatabase, query_sqlite, read_rows
 from tests.support.outside_plugins import install_plugin
+from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.processes, pytest.mark.core]
 

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from node.spec.outside_plugins import RESERVED_KEYS
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
@@ -64,6 +63,7 @@ from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_values
+from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint

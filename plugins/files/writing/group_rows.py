@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from collect_node._plugin.context import replace_internal
 from collect_node.grouping import group_by
 from collect_node.plugin import Batch, Columns, Permanent, PluginContext, RecordError, RecordsRefused, SinkContext
 from plugins.capabilities import RunCommit
@@ -50,7 +51,7 @@ class GroupRows:
     ) -> None:
         self.commits = commits
         self.encoded: list[EncodedBatch] = []
-        self._task_batch = commits[0].plugin.task_batch
+        self._task_batch = commits[0].plugin.internal.task_batch
         self._create_encoder = create_encoder
         self._published = published
         self._guessed = guessed
@@ -102,9 +103,12 @@ class GroupRows:
         context = replace(
             first.plugin,
             warn=self._defer_notice(first.plugin.warn),
-            report_schema_change=self._defer_notice(first.plugin.report_schema_change),
-            report_times=self._defer_notice(first.plugin.report_times),
             count_changed_values=lambda *change: self._changed_values.append(change),
+        )
+        context = replace_internal(
+            context,
+            report_schema_change=self._defer_notice(context.internal.report_schema_change),
+            report_times=self._defer_notice(context.internal.report_times),
         )
         self.encoder = self._create_encoder(context, first.shard, self._published)
 

@@ -304,7 +304,9 @@ class FileSink(
             return stored
 
         by_task = {commit.run.task: commit for commit in commits if may_join_group(commit)}
-        groups = group_by(by_task.values(), lambda commit: (commit.plugin.task_batch, commit.plugin.infers_times))
+        groups = group_by(
+            by_task.values(), lambda commit: (commit.plugin.internal.task_batch, commit.plugin.internal.infers_times)
+        )
         for alike in groups.values():
             try:
                 rows = await self._call_store(self._publish_group, alike)
@@ -531,7 +533,7 @@ class FileSink(
         if not self._store.has_file(OWNER_FILE):
             founder = commits[0]
             # A task outside a batch probably stays alone. A log without an owner needs the ordinary steps.
-            starts_task_batch = bool(founder.plugin.task_batch) and not read_log(self._store).sequence
+            starts_task_batch = bool(founder.plugin.internal.task_batch) and not read_log(self._store).sequence
             if not starts_task_batch or not founder.accepts_history(SinkHistory(), False):
                 return None
             self._store.make_folder("")

@@ -31,7 +31,7 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import advance_bookmarks
-from collect_node._plugin.context import NO_SCOPE, Scope
+from collect_node._plugin.context import NO_SCOPE, Scope, replace_internal
 from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node._plugin.runs import Publication, decide_publication
 from collect_node._plugin.tables import OnDelete, choose_on_delete
@@ -462,7 +462,7 @@ def _report_columns(runs: Sequence[TableRun], missing: Sequence[str], present: S
     """
     for run in runs:
         if run.batches:
-            run.commit.plugin.report_columns([name for name in missing if name in run.fields], present)
+            run.commit.plugin.internal.report_columns([name for name in missing if name in run.fields], present)
 
 
 class _SharedLoad(_Load):
@@ -472,7 +472,7 @@ class _SharedLoad(_Load):
         # Only `change_columns` chooses types, and it tells the run concerned.
         self.runs = [first]
         report_columns = functools.partial(_report_columns, self.runs)
-        context = replace(first.commit.plugin, report_columns=report_columns, report_times=lambda _: None)
+        context = replace_internal(first.commit.plugin, report_columns=report_columns, report_times=lambda _: None)
         super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
         self.commits = [first.commit]
         if first.schema is not None:

@@ -626,8 +626,8 @@ class ShardWriter(SinkPart):
         defers_key = self.staged and not self._key and (self.db.swaps_tables or not destination.standalone)
         gets_new_types = self.starts_over and destination.standalone
         plugin = self.schemas.context
-        shares_with_task_batch = bool(plugin.task_batch) and self.context.mode != "replace"
-        has_many_sources = shares_with_task_batch or plugin.joins_targets
+        shares_with_task_batch = bool(plugin.internal.task_batch) and self.context.mode != "replace"
+        has_many_sources = shares_with_task_batch or plugin.internal.joins_targets
         return TablePlan(
             name=name,
             table=destination.table,
