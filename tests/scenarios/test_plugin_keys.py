@@ -1,5 +1,6 @@
 """An outside source declares its primary key in the schema of its batches. SQLite judges each copy."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -74,7 +75,7 @@ async def test_changed_rows_are_updated_and_only_the_first_run_reads_ahead(mesh:
         assert copy.equals_source()
     assert copy.source.count_reads_ahead() == len(copy.tables)
     async with copy.node.open_client() as client:
-        assert (await client.diff("items", timeout=HANG_TIMEOUT)).state == "equal"
+        assert (await asyncio.wait_for(client.diff("items"), HANG_TIMEOUT)).state == "equal"
 
     # Another key could merge rows that differ, so nothing is written until the user has decided.
     stored = read_rows(copy.path)
