@@ -62,7 +62,15 @@ from plugins.sql.database import (
     group_rows,
     split_tables,
 )
-from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.pipelining import QueuedStatement
+from plugins.sql.server import (
+    CLEANUP_TIMEOUT,
+    CREDENTIALS_REMEDY,
+    SEPARATOR,
+    STALL_TIMEOUT,
+    ServerDatabase,
+    detect_dead_peer,
+)
 from plugins.sql.url import (
     ConnectionSettings,
     Dialect,
@@ -102,6 +110,8 @@ DATE_LENGTH = 10
 """Characters of a date without a time."""
 MAX_INSERT_VALUES = 200_000
 """The most values of one INSERT. The server holds all of them in memory while it parses the statement."""
+MAX_QUEUED_INSERT_BYTES = 16 << 10
+"""For a larger INSERT, MariaDB's bulk protocol saves more time than its two round trips cost."""
 PACKET_HEADER = 16
 """Bytes of max_allowed_packet that are left for the protocol."""
 OVERFLOW_MARKER = 7_140_921
@@ -535,22 +545,45 @@ class Mysql(ServerDatabase):
         self._in_transaction = True
         await self._limit_waits()
         self._began_read_only = read_only
-        await self.execute("START TRANSACTION READ ONLY" if read_only else "START TRANSACTION")
+        if read_only:
+            await self.execute("START TRANSACTION READ ONLY")
+        else:
+            await self.defer("START TRANSACTION")
 
-    async def end_transaction(self, *, commit: bool) -> None:
-        if commit or not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
-            await self.execute("COMMIT" if commit else "ROLLBACK")
-            self._in_transaction = False
-            if self._kept_limits:
-                self._return_between_transactions()
-            else:
-                await self.execute(f"SET wait_timeout = DEFAULT{self._format_lock_wait(self._usual_lock_wait)}")
+    async def _commit(self) -> None:
+        await self.defer("COMMIT")
+        await self._send_queue()
+        await self._leave_transaction()
+
+    async def _roll_back(self) -> None:
+        if not self._interrupted:  # otherwise the connection is closed, and `close` does the rest
+            await self.execute("ROLLBACK")
+            await self._leave_transaction()
+
+    async def _leave_transaction(self) -> None:
+        self._in_transaction = False
+        if self._kept_limits:
+            self._return_between_transactions()
+        else:
+            await self.execute(f"SET wait_timeout = DEFAULT{self._format_lock_wait(self._usual_lock_wait)}")
+
+    async def _run_script(self, statements: Sequence[QueuedStatement]) -> None:
+        cursor = self.connection.cursor()
+        await cursor.execute(SEPARATOR.join(statement.text for statement in statements))
+        for statement in statements:
+            if statement.is_read:
+                statement.rows = await cursor.fetchall()
+            await cursor.nextset()  # the error of a later statement arrives with its result
+
+    @property
+    def _max_script_bytes(self) -> int:
+        return min(super()._max_script_bytes, self.max_packet - PACKET_HEADER)
 
     async def _limit_waits(self) -> None:
         """Let the server end the transaction if it stalls.
 
-        That setting also ends a connection that is idle between transactions, so `end_transaction` restores it. A sink
-        with a pool can keep it, because the pool closes its idle connections sooner.
+        That setting also ends a connection that is idle between transactions, so `_leave_transaction` restores it. A
+        sink with a pool can keep it, because the pool closes its idle connections sooner.
         """
         await self._borrow_connection()
         short_lock_wait = self._format_lock_wait(self._lock_wait)
@@ -609,7 +642,6 @@ class Mysql(ServerDatabase):
                 await asyncio.wait_for(self._kill_query(), min(CLEANUP_TIMEOUT, self._settings.timeout))
 
     def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
-        """Return the statement with its values as literals."""
         first, *rest = statement.split(PLACEHOLDER)
         literals = map(self.connection.escape, values)
         return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
@@ -721,9 +753,11 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
                 return None
             raise
 
-        shown = await self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}")
-        indexes = await self._db.fetch_rows(f"SHOW INDEX FROM {source}")
-        documents = await self._list_json_columns(schema, [name]) if may_check_json else ()
+        shown, indexes, documents = await self._db.gather(
+            self._db.fetch_rows(f"SHOW FULL COLUMNS FROM {source}"),
+            self._db.fetch_rows(f"SHOW INDEX FROM {source}"),
+            self._list_json_columns(schema, [name] if may_check_json else []),
+        )
         return await self._build_table_schema(source, columns, shown, indexes, [column for _, column in documents])
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
@@ -862,6 +896,11 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self._db.quote_table(schema, name)
+        shown, indexes, triggers = await self._db.gather(
+            self._db.fetch_rows(f"SHOW COLUMNS FROM {source}"),
+            self._db.fetch_rows(f"SHOW INDEX FROM {source}"),
+            self._db.fetch_rows(_TRIGGERS, schema, name),
+        )
         columns = [
             (
                 column,
@@ -871,10 +910,10 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
                 False,
                 _LOCAL_CLOCK.match(f"{kind} {default} {extra}"),
             )
-            for column, kind, null, _, default, extra in await self._db.fetch_rows(f"SHOW COLUMNS FROM {source}")
+            for column, kind, null, _, default, extra in shown
         ]
-        unique = {row[2] for row in await self._db.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
-        return WriteRules.from_rows(columns, len(unique), await self._db.fetch_rows(_TRIGGERS, schema, name))
+        unique = {row[2] for row in indexes if not row[1]}
+        return WriteRules.from_rows(columns, len(unique), triggers)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("referenced_", "") if incoming else ("", "referenced_")
@@ -930,7 +969,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
     async def _list_json_columns(self, schema: str | None, names: Sequence[str]) -> Sequence[Row]:
         """List the JSON columns of MariaDB, each after its table. It stores them as text with a check."""
-        return await self._select_for_tables(_JSON_COLUMNS, schema, names) if self._db.is_mariadb else ()
+        return await self._select_for_tables(_JSON_COLUMNS, schema, names) if names and self._db.is_mariadb else ()
 
 
 class MysqlReader(DigestingReader[Mysql]):
@@ -1289,7 +1328,10 @@ class MysqlWriter(DatabaseWriter[Mysql]):
             await self._insert_in_packets(prefix, [column[: count // 2] for column in columns], suffix)
             await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
             return
-        if not may_be_too_large and self._db.is_mariadb and await self._try_bulk_insert(prefix, columns, suffix):
+
+        joins_queue = self._db.is_queueing and upper_bound <= MAX_QUEUED_INSERT_BYTES
+        prefers_bulk = self._db.is_mariadb and not (may_be_too_large or joins_queue)
+        if prefers_bulk and await self._try_bulk_insert(prefix, columns, suffix):
             return
 
         rows = (f"({', '.join(map(self._db.connection.escape, row))})" for row in zip(*columns, strict=True))
@@ -1301,7 +1343,11 @@ class MysqlWriter(DatabaseWriter[Mysql]):
                 f"{self._db.max_packet:,}; raise that setting on the server",
                 code="refused",
             )
-        await self._db.execute(statement)
+
+        if joins_queue:
+            await self._db.defer(statement)
+        else:
+            await self._db.execute(statement)
 
     async def _try_bulk_insert(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> bool:
         """Use MariaDB's binary bulk protocol, which is three times as fast. Returns False if the rows do not fit it."""

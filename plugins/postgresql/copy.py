@@ -160,7 +160,7 @@ def format_few_rows(columns: Mapping[str, Sequence[Any]]) -> str:
     """
     if any(len(values) > MAX_INSERT_ROWS for values in columns.values()):
         return ""
-    text = ",".join(f"({','.join(map(_quote_literal, row))})" for row in zip(*columns.values(), strict=True))
+    text = ",".join(f"({','.join(map(quote_literal, row))})" for row in zip(*columns.values(), strict=True))
     return text if len(text) <= COPY_BYTES and PLACEHOLDER not in text else ""
 
 
@@ -175,7 +175,8 @@ def format_few_lines(rows: ExtendedLines) -> str:
     return f"(E'{values}')".replace(r"E'\N'", "NULL")
 
 
-def _quote_literal(value: Any) -> str:
+def quote_literal(value: Any) -> str:
+    """Write a value as a literal without a type, which means the same whatever the server's settings are."""
     if value is None:
         return "NULL"
     text = to_text(value if isinstance(value, str) else to_json_value(value))

@@ -13,6 +13,7 @@ import hashlib
 import itertools
 import math
 import re
+import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
@@ -45,7 +46,7 @@ from plugins.postgresql.session import (
 )
 from plugins.postgresql.snapshot import ImportedSnapshot, export_snapshot
 from plugins.postgresql.survey import survey_tables
-from plugins.postgresql.wire import parse_type_modifiers, record_messages
+from plugins.postgresql.wire import parse_type_modifiers, record_messages, split_results
 from plugins.shared.network.tunnel import TunnelLoop
 from plugins.shared.reading import row_security
 from plugins.shared.tables.definitions import Definitions
@@ -82,7 +83,15 @@ from plugins.sql.database import (
     build_lock_wait_error,
     split_tables,
 )
-from plugins.sql.server import CLEANUP_TIMEOUT, CREDENTIALS_REMEDY, STALL_TIMEOUT, ServerDatabase, detect_dead_peer
+from plugins.sql.pipelining import QueuedStatement
+from plugins.sql.server import (
+    CLEANUP_TIMEOUT,
+    CREDENTIALS_REMEDY,
+    SEPARATOR,
+    STALL_TIMEOUT,
+    ServerDatabase,
+    detect_dead_peer,
+)
 from plugins.sql.url import (
     ConnectionSettings,
     Dialect,
@@ -211,9 +220,6 @@ class Postgresql(ServerDatabase):
         self.connection: Any = None
         self._session = ServerSession(is_configured=settings.url.has_pooler)
         self._handed_over = False
-        self._queue: list[str] | None = None
-        """The statements that `queue_statements` has not sent yet. None outside of its block."""
-        self._queued_bytes = 0
         self._blocked = False
         """A statement of this transaction has waited for a lock in vain."""
         target = settings.target or settings.inspected_target
@@ -268,11 +274,8 @@ class Postgresql(ServerDatabase):
             return bool(await self.connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
 
     async def execute(self, statement: str, *values: Any) -> None:
-        if self._queue is not None and not values:
-            self._queue.append(statement)
-            self._queued_bytes += len(statement)
-            if self._queued_bytes >= postgresql_copy.COPY_BYTES:
-                await self._send_queue()
+        if self.is_queueing and not values:
+            await self.defer(statement)
             return
         if isinstance(statement, StableStatement):
             await self.fetch_page(statement, values)
@@ -319,28 +322,29 @@ class Postgresql(ServerDatabase):
         """Whether it is already known that each statement needs a transaction."""
         return self._session.is_configured and not self._session_has_settings
 
-    @contextlib.asynccontextmanager
-    async def queue_statements(self) -> AsyncIterator[None]:
-        """Statements without parameters, and inserts of a few rows, wait for the next statement of another kind."""
-        self._queue = []
-        self._queued_bytes = 0
-        try:
-            yield
-            await self._send_queue()
-        finally:
-            self._queue = None
+    def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
+        first, *rest = statement.split(PLACEHOLDER)
+        text = first + "".join(_format_parameter(value) + part for value, part in zip(values, rest, strict=True))
+        if PLACEHOLDER in text:  # it would end the script early
+            raise Permanent(f"{self.label}: a name holds a NUL character, which PostgreSQL cannot store", code="value")
+        return text
 
-    @property
-    def is_queueing(self) -> bool:
-        return self._queue is not None
+    async def _run_script(self, statements: Sequence[QueuedStatement]) -> None:
+        """Use the simple protocol, which needs no prepared statement, and so also works behind a pooler."""
+        script = SEPARATOR.join(statement.text for statement in statements)
+        if not any(statement.is_read for statement in statements):
+            await self.connection.execute(script)
+            return
 
-    async def _send_queue(self) -> None:
-        if self._queue:
-            script = "; ".join(self._queue)
-            self._queue.clear()
-            self._queued_bytes = 0
-            async with self.guard_call():
-                await self.connection.execute(script)
+        with self.record_messages() as messages:
+            await self.connection.execute(script)
+        for statement, result in zip(statements, split_results(messages), strict=True):
+            if statement.is_read:
+                statement.rows = result.decode_rows()
+
+    def record_messages(self) -> contextlib.AbstractContextManager[bytearray]:
+        """Yield the bytes that the server sends during the block; see `wire`."""
+        return record_messages(self.connection._transport, self.connection._protocol)  # noqa: SLF001
 
     async def execute_script(self, script: str) -> bool:
         """Run a script. The server makes one transaction of several statements, and none of one, as VACUUM needs."""
@@ -397,9 +401,17 @@ class Postgresql(ServerDatabase):
         calls = [format_settings(self._choose_variables(), is_local=True)]
         if self._lock_key:
             calls.append(f"pg_try_advisory_xact_lock_shared({self._lock_key})")
+        settings = f"SELECT {', '.join(calls)}"
+        if read_only:
+            await self._begin_reading(f"BEGIN READ ONLY; {settings}")
+            return
+
+        await self._borrow_connection()
+        self._began_read_only = False
+        self._in_transaction = True
         # A writer that has waited for a lock must see what its holder has stored, whatever the server's default is.
-        mode = "READ ONLY" if read_only else "ISOLATION LEVEL READ COMMITTED"
-        await self._begin(f"BEGIN {mode}; SELECT {', '.join(calls)}", read_only=read_only)
+        await self.defer("BEGIN ISOLATION LEVEL READ COMMITTED")
+        await self.defer(settings)
 
     def _choose_variables(self, lock_wait: float = 0) -> dict[str, object]:
         """Return the settings that statements need; see `session`. `lock_wait`: by default the present one."""
@@ -414,17 +426,24 @@ class Postgresql(ServerDatabase):
             "row_security": "on" if self._settings.allow_hidden_rows else "off",
         }
 
-    async def _begin(self, script: str, *, read_only: bool) -> None:
+    async def _begin_reading(self, script: str) -> None:
         async with self.guard_call():
             await self.connection.execute(script)
-            self._began_read_only = read_only
+            self._began_read_only = True
             self._in_transaction = True
 
-    async def end_transaction(self, *, commit: bool) -> None:
+    async def _commit(self) -> None:
         self._in_transaction = False
-        drops = self.scratch.take_drop_statements()
+        for statement in (*self.scratch.take_drop_statements(), "COMMIT"):
+            await self.defer(statement)
+        await self._send_queue()
+        await self._end_stalled_sessions()
+
+    async def _roll_back(self) -> None:
+        self._in_transaction = False
+        self.scratch.take_drop_statements()
         async with self.guard_call(CLEANUP_TIMEOUT if self._interrupted else 0):
-            await self.connection.execute("; ".join([*drops, "COMMIT"]) if commit else "ROLLBACK")
+            await self.connection.execute("ROLLBACK")
         await self._end_stalled_sessions()
 
     async def _end_stalled_sessions(self) -> None:
@@ -441,7 +460,7 @@ class Postgresql(ServerDatabase):
         present = self._session.variables or {}
         missing = {name: value for name, value in self._choose_variables().items() if present.get(name) != value}
         local = "".join(f"; SET LOCAL {name} = '{value}'" for name, value in missing.items())
-        await self._begin(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}", read_only=True)
+        await self._begin_reading(f"BEGIN READ ONLY, ISOLATION LEVEL REPEATABLE READ{local}")
 
     def guard_plain_reads(self) -> contextlib.AbstractAsyncContextManager[None]:
         return self.transaction(read_only=True) if self._needs_local_settings else contextlib.nullcontext()
@@ -496,7 +515,6 @@ class Postgresql(ServerDatabase):
 
         Only then does a pooler keep all calls on one server connection.
         """
-        await self._send_queue()
         async with self.join_transaction(), self.guard_call():
             yield
 
@@ -647,8 +665,9 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         existing = [name for (name,) in await self._db.fetch_rows(_EXISTING_TABLES, quoted_names)]
         if existing:
             listed = ", ".join(f"{name} AS t{number}" for number, name in enumerate(existing))
-            async with self._db.ensure_transaction():
-                await self._db.connection.prepare(f"SELECT FROM {listed}", name="")
+            statement = f"collect_lock_{secrets.token_hex(8)}"  # a cancelled script may leave it in the session
+            await self._db.defer(f"PREPARE {statement} AS SELECT FROM {listed}")
+            await self._db.defer(f"DEALLOCATE {statement}")
         return existing
 
     def _build_table_schema(self, schema: str | None, name: str, table: StoredTable) -> TableSchema:
@@ -681,7 +700,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self._db.ensure_transaction():
-            with record_messages(self._db.connection._transport, self._db.connection._protocol) as messages:  # noqa: SLF001
+            with self._db.record_messages() as messages:
                 prepared = await self._db.connection.prepare(f"SELECT * FROM {source}", name="")
 
         attributes = prepared.get_attributes()
@@ -1023,9 +1042,7 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
 class PostgresqlWriter(DatabaseWriter[Postgresql]):
     async def mark_targets(self, targets: Sequence[str]) -> None:
         keys = ", ".join(str(_hash_target(target)) for target in targets)
-        await self._db.execute(
-            f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key"
-        )
+        await self._db.defer(f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key")
 
     async def make_constraints_immediate(self) -> None:
         await self._db.execute("SET CONSTRAINTS ALL IMMEDIATE")
@@ -1345,6 +1362,13 @@ def _number_placeholders(statement: str) -> str:
     """Replace the placeholders of a statement by `$1`, `$2`…"""
     first, *rest = statement.split(PLACEHOLDER)
     return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
+
+
+def _format_parameter(value: Any) -> str:
+    """Write a parameter as a literal without a type. The statement must cast a list to the type of its array."""
+    if isinstance(value, list | tuple):
+        return f"ARRAY[{', '.join(map(postgresql_copy.quote_literal, value))}]"
+    return postgresql_copy.quote_literal(value)
 
 
 def _find_codec(encoding: str) -> str:

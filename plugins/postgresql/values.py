@@ -141,6 +141,11 @@ _DECODERS: dict[str, Callable[[str], Any]] = {
 }
 
 
+def parse_text_array(text: str) -> list[Any]:
+    """Parse the literal of a `text[]` whose bounds do not matter."""
+    return list(_parse_array(str, "", lambda *_: None, text))
+
+
 def _parse_array(decode: Callable[[str], Any], name: str, count_changed: ChangeCounter, text: str) -> Any:
     """Parse a literal such as `{{1,NULL},{"a b",2}}`."""
     if text[0] == "[":

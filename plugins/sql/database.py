@@ -16,9 +16,9 @@ import functools
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar, overload
 
 import msgspec
 
@@ -58,6 +58,12 @@ STATE_MARKER = "_collect_targets"
 """The state table whose place decides that of the others."""
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
 
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+Call = Coroutine[Any, Any, A]
+"""A call of an `async` function that has not been awaited yet."""
 Row = Sequence[Any]
 TableName = tuple[str | None, str]
 """The schema, if it is not that of the connection, and the name."""
@@ -502,9 +508,41 @@ class Database(abc.ABC):
     def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
 
-        A later call or the end of the block may then raise an error. So the block must not continue after one.
+        A later call or the end of the block may then raise an error, after which the transaction can only roll back.
         """
         return contextlib.nullcontext()
+
+    def defer_statements(self) -> contextlib.AbstractContextManager[None]:
+        """Do what `queue_statements` does, but leave the statements to be sent with the next call, such as COMMIT."""
+        return contextlib.nullcontext()
+
+    @overload
+    async def gather(self, first: Call[A], second: Call[B], /) -> tuple[A, B]: ...
+    @overload
+    async def gather(self, first: Call[A], second: Call[B], third: Call[C], /) -> tuple[A, B, C]: ...
+    @overload
+    async def gather(
+        self, first: Call[A], second: Call[B], third: Call[C], fourth: Call[D], /
+    ) -> tuple[A, B, C, D]: ...
+    @overload
+    async def gather(self, *calls: Call[A]) -> tuple[A, ...]: ...
+
+    async def gather(self, *calls: Call[Any]) -> tuple[Any, ...]:
+        """Run calls that read the catalogue or the state tables, and return their results. It may be nested.
+
+        In a transaction that writes, a server gets the first statement of each call in one round trip, in the order of
+        the arguments. It then gets the second statement of each, and so on. So no call may depend on another. Their
+        parameters and results must be texts, integers, booleans or lists of texts. After an error, the transaction
+        can only roll back.
+        """
+        return tuple(await self._run_calls(calls))
+
+    async def _run_calls(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        try:
+            return [await call for call in calls]
+        finally:
+            for call in calls:  # Python would warn of those that an error has kept from starting
+                call.close()
 
     async def execute_script(self, script: str) -> bool:
         """Execute a user's statements as they are. Returns False if they leave a transaction open."""

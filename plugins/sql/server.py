@@ -5,14 +5,18 @@ Every call has a deadline in the client. When it passes, the connection is dropp
 The server does not notice a client whose host has died or frozen, and keeps the locks of its transaction. So each
 transaction asks the server to end it after `STALL_TIMEOUT` seconds without a word from the client. Whoever needs these
 locks waits for `MAX_LOCK_WAIT` seconds, and then tries again.
+
+To save round trips, the statements of a transaction can wait in a queue, which is sent as one script before any other
+call. If a script fails, its error may reach another caller than the one that has queued the statement. So the error is
+raised again by every later call, until the transaction has been rolled back.
 """
 
 import abc
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Self, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import Any, Self, cast
 
 from msgspec.structs import replace
 
@@ -22,7 +26,8 @@ from collect_node._plugin.remedies import Remedy, format_remedy
 from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged_time
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.network.net import explain_certificate_error
-from plugins.sql.database import Database
+from plugins.sql.database import Call, Database, Row
+from plugins.sql.pipelining import QueuedStatement, end_turn, run_in_turns
 from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings
 
@@ -42,6 +47,10 @@ TIMEOUT_GRACE = 5.0
 """Seconds for the server's own timeout error to arrive. That error tells a slow statement from a silent connection."""
 MAX_UNACKNOWLEDGED_MS = 60_000
 """Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
+MAX_SCRIPT_BYTES = 1 << 20
+"""The size at which the queue is sent. On a slow network, a longer script would look like a stalled transaction."""
+SEPARATOR = "; "
+"""Joins the statements of a script."""
 CREDENTIALS_REMEDY = "check the user and the password"
 
 
@@ -65,6 +74,12 @@ class ServerDatabase(Database):
         """The latest transaction was begun with READ ONLY."""
         self._pool: ConnectionPool | None = None
         self._borrowed: PooledConnection | None = None
+        self._queue: list[QueuedStatement] = []
+        self._queued_bytes = 0
+        self._script_error: CollectError | None = None
+        """The error with which a script of this transaction has failed."""
+        self._is_queueing = False
+        self._is_gathering = False
 
     @property
     def settings(self) -> ConnectionSettings:
@@ -138,9 +153,111 @@ class ServerDatabase(Database):
         """Check whether the transaction has an exclusive lock on a table of the user, so that it must not pause."""
         return False
 
+    @property
+    def is_queueing(self) -> bool:
+        """Whether a block of `queue_statements` or `defer_statements` is running."""
+        return self._is_queueing
+
+    @contextlib.asynccontextmanager
+    async def queue_statements(self) -> AsyncIterator[None]:
+        with self.defer_statements():
+            yield
+        if not self._is_queueing:  # otherwise the outer block decides when they are sent
+            await self._send_queue()
+
+    @contextlib.contextmanager
+    def defer_statements(self) -> Iterator[None]:
+        was_queueing = self._is_queueing
+        self._is_queueing = True
+        try:
+            yield
+        finally:
+            self._is_queueing = was_queueing
+
+    async def defer(self, statement: str) -> None:
+        """Send one statement without parameters before the next call, in the same round trip if possible."""
+        await self._enqueue(QueuedStatement(statement))
+
+    async def _run_calls(self, calls: Sequence[Call[Any]]) -> list[Any]:
+        # Outside of a transaction, a statement may need one for its settings. A reader may go on after an error.
+        if not self._in_transaction or self._began_read_only:
+            return await super()._run_calls(calls)
+
+        is_nested = self._is_gathering
+        self._is_gathering = True
+        try:
+            return await run_in_turns(calls, is_nested=is_nested)
+        finally:
+            self._is_gathering = is_nested
+
+    async def fetch_rows(self, statement: str, *values: Any) -> Sequence[Row]:
+        if not self._is_gathering:
+            return await super().fetch_rows(statement, *values)
+
+        read = QueuedStatement(self._interpolate_values(statement, values), is_read=True)
+        await self._enqueue(read)
+        await end_turn()
+        if read.rows is None:
+            await self._send_queue()
+        assert read.rows is not None
+        return read.rows
+
+    async def _enqueue(self, statement: QueuedStatement) -> None:
+        size = len(statement.text.encode(errors="replace")) + len(SEPARATOR)
+        if self._queued_bytes + size > self._max_script_bytes:
+            await self._send_queue()
+        self._queue.append(statement)
+        self._queued_bytes += size
+
+    @property
+    def _max_script_bytes(self) -> int:
+        return MAX_SCRIPT_BYTES
+
+    def _take_queue(self) -> list[QueuedStatement]:
+        statements = self._queue
+        self._queue = []
+        self._queued_bytes = 0
+        return statements
+
+    async def _send_queue(self) -> None:
+        if self._script_error is not None:
+            raise self._script_error
+        if statements := self._take_queue():
+            try:
+                async with self.guard_call():
+                    await self._run_script(statements)
+            except CollectError as error:
+                self._script_error = error
+                raise
+
+    async def end_transaction(self, *, commit: bool) -> None:
+        if not commit:
+            await self._abandon_transaction()
+            return
+
+        has_unsent_work = bool(self._queue) or self._script_error is not None
+        try:
+            await self._commit()
+        except BaseException:
+            if has_unsent_work:  # the server may have stopped before the COMMIT, and so left the transaction open
+                with contextlib.suppress(CollectError):
+                    await self._abandon_transaction()
+            raise
+        finally:
+            self._script_error = None
+
+    async def _abandon_transaction(self) -> None:
+        self._take_queue()
+        self._script_error = None
+        await self._roll_back()
+
     @contextlib.asynccontextmanager
     async def guard_call(self, seconds: float = 0) -> AsyncIterator[None]:
-        """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors."""
+        """Give calls of the driver a deadline, by default `timeout`, and turn their errors into CollectErrors.
+
+        The queue is sent first, so that all statements run in the order in which they were given.
+        """
+        await self._send_queue()
         await self._borrow_connection()
         seconds = seconds or self._settings.timeout + min(TIMEOUT_GRACE, self._settings.timeout)
         deadline = asyncio.timeout(seconds)
@@ -208,6 +325,21 @@ class ServerDatabase(Database):
         if self._pool is not None and borrowed is not None:
             cast("ServerDatabase", borrowed.db)._take_connection(self)  # noqa: SLF001 -- of the same class
             self._pool.release(borrowed)
+
+    @abc.abstractmethod
+    def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
+        """Return the statement with its values as literals."""
+
+    @abc.abstractmethod
+    async def _run_script(self, statements: Sequence[QueuedStatement]) -> None:
+        """Run the statements in one round trip, until one fails, and set the `rows` of those that are reads."""
+
+    @abc.abstractmethod
+    async def _commit(self) -> None:
+        """Send the queue together with COMMIT."""
+
+    @abc.abstractmethod
+    async def _roll_back(self) -> None: ...
 
     @abc.abstractmethod
     def _take_connection(self, other: Self) -> None:

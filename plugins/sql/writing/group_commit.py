@@ -4,6 +4,10 @@ The transaction reads the state and the catalogue once, lets `choose_write_kind`
 locks the state of published sink tables, and inserts that of new ones. So an older run cannot overwrite a newer one,
 and of two executors of the same run only one stores its rows.
 
+On a server, the reads that do not depend on each other share a round trip; see `Database.gather`. So a task that joins
+a plain table in PostgreSQL takes six: BEGIN and the place of the state; the state; the locked table's description; its
+rules and its other writers; the rows; and the new state with COMMIT.
+
 A run that cannot be stored as it is leaves the group: it is *declined*. It then takes the steps of a large run, which
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
 the run concerned is alone.
@@ -27,6 +31,7 @@ import functools
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from types import MappingProxyType
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -56,7 +61,7 @@ from plugins.shared.tables.row_marks import (
     mark_newest_rows,
 )
 from plugins.sql.connection import name_target
-from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
+from plugins.sql.database import Database, Row, SqlCondition, TableSchema, TableSequence, WriteRules
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.fitting import TableFitter, may_need_spelling
@@ -242,6 +247,7 @@ class _KnownTable(SchemaManager):
     staging = ""
     """The name of a copy that receives the rows, if the table is updated in place."""
     is_plain = True
+    sequences: Sequence[TableSequence] = ()
     columns: Sequence[Field] = ()
     key: Sequence[str] = ()
     before_change: BeforeChange | None = None
@@ -324,6 +330,21 @@ class _GroupWriter(ShardWriter):
         return frozenset(field for field in write.values if self.db.fold_case(field) not in special)
 
 
+class _OtherWriters(NamedTuple):
+    """What a run must know about the other tasks that fill its table.
+
+    Attributes:
+        have_lost_rows: The table is empty, although some of them have left rows there.
+        track_keys: Some delete the rows that they have written last, so they must learn of an overwritten row.
+        identities: See `SinkHistory.others`. They are only read for the first run of a task.
+
+    """
+
+    have_lost_rows: bool = False
+    track_keys: bool = False
+    identities: Mapping[str, str] = MappingProxyType({})
+
+
 class _Load:
     """The rows of one run for its table."""
 
@@ -335,6 +356,9 @@ class _Load:
         self.kind = kind
         self.claims = {claim: set(fields) for claim, fields in state.claims.items()}
         self.writes: list[TableWrite] = []
+        self.has_unsafe_table = False
+        """Whether its table cannot be written in a group; see `read_special_rules`."""
+        self.other_writers = _OtherWriters()
 
         self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
         parts = (group.db, StateTables(group.db, group.place, task, self.name, scope=commit.plugin.scope), self.schemas)
@@ -403,18 +427,45 @@ class _Load:
         removes_keys = any(batch.removes for batch in self.commits[0].batches)
         return candidates == list(self.state.marks) and not (may_delete_rows or removes_keys)
 
-    async def may_share_table(self) -> bool:
-        """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
-        commit = self.commits[0]
-        may_hide_loss = self.kind is WriteKind.JOIN and not commit.shard.consumed  # its table was not counted
+    async def read_special_rules(self) -> None:
+        """Read what a writer must know about a table that is not plain."""
+        db = self.writer.db
+        missing_rollback, has_triggers, self.schemas.sequences, _ = await db.gather(
+            db.catalog.explain_missing_rollback(self.schemas.schema, self.name),
+            self._replaces_past_triggers(),
+            db.catalog.read_sequences(self.schemas.schema, self.name),
+            self.schemas.read_write_rules(self.name),  # it keeps them for the writer
+        )
+        self.has_unsafe_table = bool(missing_rollback) or has_triggers
+
+    async def _replaces_past_triggers(self) -> bool:
+        """Check whether the table would have to be compared with its rows afterwards; see `triggers`."""
+        catalog = self.writer.db.catalog
+        return self.kind is WriteKind.REPLACE and bool(await catalog.read_triggers(self.schemas.schema, self.name))
+
+    async def read_other_writers(self) -> None:
+        answers = await self.writer.db.gather(
+            self._have_others_lost_rows(), self._do_others_track_keys(), self._read_other_identities()
+        )
+        self.other_writers = _OtherWriters(*answers)
+
+    async def _have_others_lost_rows(self) -> bool:
+        may_hide_loss = self.kind is WriteKind.JOIN and not self.commits[0].shard.consumed  # its table was not counted
         is_empty = may_hide_loss and not await self.schemas.has_own_rows(self.name)
-        if is_empty and await self.writer.state.list_idle_writers():
+        return is_empty and bool(await self.writer.state.list_idle_writers())
+
+    async def _do_others_track_keys(self) -> bool:
+        return bool(self.commits[0].run.key and await self.ownership.list_deleting_tasks(self.name))
+
+    async def _read_other_identities(self) -> Mapping[str, str]:
+        return {} if self.state.history.identity else await self.writer.state.list_other_writers()
+
+    def may_share_table(self) -> bool:
+        """Check that the other tasks of the table admit this one, and need not learn of lost or overwritten rows."""
+        if self.other_writers.have_lost_rows or self.other_writers.track_keys:
             return False
 
-        if commit.run.key and await self.writer.ownership.list_deleting_tasks(self.name):
-            return False
-
-        others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
+        others = dict(self.other_writers.identities)
         history = replace(self.state.history, others=others)
         return not others or all(commit.accepts_history(history, False) for commit in self.commits)
 
@@ -641,8 +692,11 @@ class GroupCommit:
 
         for load in loads:
             load.schemas.table = tables.get(load.name)
-        await self._describe_rules([load for load in loads if load.schemas.table])
-        await self._read_widening_claims(loads)
+        await self.db.gather(
+            self._describe_rules([load for load in loads if load.schemas.table]),
+            self._read_widening_claims(loads),
+            *(load.read_other_writers() for load in loads if load.state.has_other_writer),
+        )
         return loads, later
 
     async def _read_widening_claims(self, loads: Sequence[_Load]) -> None:
@@ -682,20 +736,28 @@ class GroupCommit:
         """
         db = self.db
         names = sorted({name for _, name in by_key})
+        await db.writer.mark_targets([name_target(self.schema, name) for name in names])
         if self.locates_state:
-            self.place = await locate_state(db, self.schema)
+            [self.place] = await db.gather(locate_state(db, self.schema))  # in the round trip of BEGIN
             if self.place.lacks_schema:
                 raise Permanent("the schema is missing", code="source-missing")
 
-        await db.writer.mark_targets([name_target(self.schema, name) for name in names])
-        states = await StoredStates(db, self.place).read_states(by_key, locks=True, has_scopes=has_scopes)
-        self.locates_state = False
-        staging = [table for state in states.values() for table in state.staging]
-        tables = await db.catalog.describe_tables(self.schema, names + staging)
+        # The state comes first, because a publish also locks it before it locks the table.
+        states, tables = await db.gather(
+            self._read_stored_states(by_key, has_scopes=has_scopes), db.catalog.describe_tables(self.schema, names)
+        )
+        if staging := [table for state in states.values() for table in state.staging]:
+            [staged] = await db.gather(db.catalog.describe_tables(self.schema, staging))
+            tables = {**tables, **staged}
 
         counted = {_get_part(by_key[key]) for key, state in states.items() if not _is_joining(by_key[key], state)}
         self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
         return states, tables
+
+    async def _read_stored_states(self, keys: Collection[StateKey], *, has_scopes: bool) -> dict[StateKey, StoredState]:
+        states = await StoredStates(self.db, self.place).read_states(keys, locks=True, has_scopes=has_scopes)
+        self.locates_state = False
+        return states
 
     async def _count_parts(self, parts: Collection[_Part]) -> dict[_Part, int]:
         names = sorted({name for name, _ in parts})
@@ -705,13 +767,14 @@ class GroupCommit:
         return {(name, NO_SCOPE): rows for name, rows in (await count_rows(self.db, self.schema, names)).items()}
 
     async def _describe_rules(self, loads: Sequence[_Load]) -> None:
-        """Find out which of these existing tables are plain, and describe their key tables."""
+        """Find out which of these existing tables are plain, read the rules of the others, and describe key tables."""
         catalog = self.db.catalog
         unknown = sorted({load.name for load in loads} - self._created)
         replaces = any(load.kind is WriteKind.REPLACE for load in loads)
         special = set(unknown) - await catalog.find_plain_tables(self.schema, unknown, incoming=replaces)
         for load in loads:
             load.schemas.is_plain = load.name not in special
+        await self.db.gather(*(load.read_special_rules() for load in loads if not load.schemas.is_plain))
 
         keyed = {
             load: name_key_table(load.writer.ownership, load.name, load.commits[0].run.key)
@@ -726,14 +789,8 @@ class GroupCommit:
     async def _prepare_load(self, load: _Load) -> bool:
         """Return False if its rows or its table need the steps of a large run. Raises _TableUnfit."""
         name = load.name
-        catalog = self.db.catalog
         replaces = load.kind is WriteKind.REPLACE
-        if not load.schemas.is_plain:
-            if await catalog.explain_missing_rollback(self.schema, name):
-                return False
-            if replaces and await catalog.read_triggers(self.schema, name):  # see `triggers`
-                return False
-        if load.state.has_other_writer and not await load.may_share_table():
+        if load.has_unsafe_table or not load.may_share_table():
             return False
 
         load.schemas.adopt_zones(load.state.history)
@@ -844,7 +901,7 @@ class GroupCommit:
 
         special = {load.name: load for load in loads if not load.schemas.is_plain}
         for name, load in special.items():
-            await advance_sequences(db, load.schemas, name)
+            await advance_sequences(db, load.schemas, name, load.schemas.sequences)
         return loads
 
     def _replaces_rows(self, load: _Load) -> bool:
@@ -936,7 +993,8 @@ class GroupCommit:
                 _add_compact_states(stored, load)
             else:
                 _add_state(stored, load, digests.get(load.name, ""), rows.get(load.part, 0))
-        await stored.flush_rows()
+        with self.db.defer_statements():  # they are sent with the COMMIT
+            await stored.flush_rows()
 
 
 def _build_checkpoints(commit: RunCommit) -> dict[str, Checkpoint]:

@@ -136,17 +136,23 @@ class StoredStates:
         """
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
-        fences = await self._select_rows(TARGETS, columns, keys, lock)
+        # The fences come first, so that the other rows are read under their locks.
+        fences, identities, claims, writers = await self.db.gather(
+            self._select_rows(TARGETS, columns, keys, lock),
+            self._select_rows(IDENTITIES, "identity", keys),
+            self._select_claims(keys, has_scopes=has_scopes),
+            self._select_writers(() if has_scopes else {name for _, name in keys}),
+        )
+
         known = list(fences)
         # The row without a run holds the bookmarks.
         is_needed = f" AND (position IS NOT NULL AND records > 0 OR run = '' OR run = '{MARKS_RUN}' AND shard = '')"
-        positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
-        counts = await self._select_rows(COUNTS, "min_rows", known, lock)
-        staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
-        identities = await self._select_rows(IDENTITIES, "identity", keys)
-        with_receipt = await self.find_known_tasks([key for key in keys if not identities[key]])
-        claims = await self._select_claims(keys, has_scopes=has_scopes)
-        writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
+        positions, counts, staging, with_receipt = await self.db.gather(
+            self._select_rows(POSITIONS, "run, published, high", known, is_needed),
+            self._select_rows(COUNTS, "min_rows", known, lock),
+            self._select_rows(TABLES, "staging", known, " AND staging <> ''"),
+            self.find_known_tasks([key for key in keys if not identities[key]]),
+        )
 
         states = {}
         for key in keys:
@@ -222,6 +228,8 @@ class StoredStates:
 
     async def _select_writers(self, names: Collection[str]) -> Mapping[str, list[Row]]:
         """For each table, select the sink tables that fill it, each with the first and the last of its tasks."""
+        if not names:
+            return group_rows([])
         statement = (
             f"SELECT name, target, min(task), max(task) FROM {self.place.quote_table(self.db, TABLES)} "
             f"WHERE name IN ({_list_placeholders(names)}) GROUP BY name, target"
