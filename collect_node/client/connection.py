@@ -53,6 +53,8 @@ DISK_FULL = 507
 """Waiting does not help after this status, but another node may have space."""
 NOT_BEGUN = (":stopping", ":busy", ":no-api")
 """The problem types which mean that the node refused the request before acting on it."""
+NO_PLUGIN_NODE = ":no-plugin-node"
+"""The problem type of a request that the node could not forward. Its `state_changed` says whether one received it."""
 OVERLOADED = ":overloaded"
 """The problem type with which an overloaded node refuses a request, before acting on it. Its status is 429."""
 OVERLOAD_PATIENCE = 600.0
@@ -114,7 +116,7 @@ class _FailedAttempts:
             self._last_refusal = error
             if status == DISK_FULL:
                 self.full_disks += 1
-            elif not error.problem.type.endswith(NOT_BEGUN):
+            elif _may_have_acted(error.problem):
                 self._unsure.add(url)
             return False
 
@@ -587,3 +589,10 @@ def _decode_problem(response: "aiohttp.ClientResponse", content: bytes) -> Probl
 
 def _build_unexpected_problem(status: int, detail: str) -> Problem:
     return Problem(type="about:blank", title="Unexpected answer", status=status, detail=detail)
+
+
+def _may_have_acted(problem: Problem) -> bool:
+    """Check whether a node that has answered with one of `FAILOVER_STATUSES` may have carried out the request."""
+    if problem.type.endswith(NO_PLUGIN_NODE):
+        return bool(problem.state_changed)
+    return not problem.type.endswith(NOT_BEGUN)

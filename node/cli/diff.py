@@ -12,6 +12,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.plurals import format_count
 from collect_node.schema.diff import DiffResult, RowDifference, StreamDiff, describe_stream_diff
+from collect_node.schema.tasks import NO_NODE
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -139,13 +140,15 @@ def _parse_rate_flag(text: str | None) -> float | None:
 
 
 async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any], *, yes: bool) -> DiffResult:
-    """Show the progress on a terminal. Ctrl-C cancels the comparison."""
+    """Show the progress on a terminal, and elsewhere say once that no node can compare. Ctrl-C cancels it."""
     seen: list[DiffResult] = []
 
     def show_progress(result: DiffResult) -> None:
         if sys.stderr.isatty():
             text = f"{result.progress or 0:.0%}, {format_count(result.rows, 'row')} read  {result.error or ''}"
             print(f"\r{sanitize_text(text):.79}\x1b[K", end="", file=sys.stderr, flush=True)
+        elif _lacks_node(result) and not any(map(_lacks_node, seen)):
+            print_warning(f"the comparison waits: {result.error}")
         seen[:] = [result]
 
     try:
@@ -158,6 +161,10 @@ async def _run_diff(client: AsyncClient, task: str, options: dict[str, Any], *, 
     finally:
         if sys.stderr.isatty():
             print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+def _lacks_node(result: DiffResult) -> bool:
+    return result.state == "running" and NO_NODE in (result.error or "")
 
 
 def print_results(results: Sequence[DiffResult], output: Output) -> int:

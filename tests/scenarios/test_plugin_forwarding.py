@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import pytest
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, ClientError
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import Task
 from node.api.auth import TOKEN_FILE
@@ -329,6 +329,10 @@ async def test_a_node_that_freezes_in_a_request_creates_no_second_task(tmp_path:
     bare, old, new = mesh.nodes
     old.tree = install_plugin(tmp_path / "old-site", CODE, version="1.9")
     new.tree = install_plugin(tmp_path / "new-site", NEW_CODE, version="1.10")
+
+    async def is_frozen_node_dead() -> bool:
+        return any(node.name == "new" and node.state == "dead" for node in (await fetch_cluster(bare)).nodes)
+
     try:
         await start_mesh(mesh)
         mark = tmp_path / "stalled"
@@ -342,6 +346,11 @@ async def test_a_node_that_freezes_in_a_request_creates_no_second_task(tmp_path:
         refused = await send(bare, "POST", "/v1/tasks", build_task(encoding="latin-1"))
         assert (refused.status, refused.body["state_changed"]) == (503, False)
         assert "try again when new is back" in refused.body["detail"]
+        await wait_until(is_frozen_node_dead, "the frozen node counts as dead")
+        async with AsyncClient([bare.url], timeout=5) as client:
+            with pytest.raises(ClientError, match="with the option 'encoding'") as raised:
+                await client.submit(build_task(encoding="latin-1"))
+        assert "may have been carried out" not in str(raised.value)
         assert (await send(bare, "POST", "/v1/tasks", build_task(plugin="acne"))).status == 422
 
         new.send_signal(signal.SIGCONT)

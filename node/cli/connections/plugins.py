@@ -88,7 +88,9 @@ def show_plugin(
         named = [info for info in in_mesh if info.name == name]
         matches = [info for info in named if info.error is None] or matches or named
     if not matches:
-        raise UsageError(f"there is no plugin {name!r}; there are: {', '.join(sorted(known))}")
+        raise UsageError(
+            f"there is no plugin {name!r} here or on a running node; there are: {', '.join(sorted(known))}"
+        )
     if broken := next((info for info in matches if info.error is not None), None):
         raise CommandError(f"{broken.kind} {name} does not load: {broken.error}")
 

@@ -100,21 +100,34 @@ def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
     from node.spec.hosts import find_host, list_private_addresses
     from node.spec.target_templates import has_variable_host
-    from plugins.shared.network.net import METADATA_NETWORKS, NetworkRules
+    from plugins.registry import Registry, is_built_in
+    from plugins.shared.network.net import NetworkRules
 
     if has_variable_host(source):
         print_warning("a node reaches the private hosts of a list only if [network] allow has their addresses")
-        network = msgspec.structs.replace(
-            config.network, allow=("0.0.0.0/0", "::/0"), deny=(*config.network.deny, *METADATA_NETWORKS)
-        )
-        return msgspec.structs.replace(config, network=network)
+        return _allow_private_hosts(config)
+    if source.get("connection"):  # it brings its own permission
+        return config
+
+    host = find_host(source)
+    plugin = Registry.from_entry_points().find_plugin("source", source.get("plugin", ""))
+    if host is None and plugin is not None and not is_built_in(plugin):  # only its own code knows its host
+        return _allow_private_hosts(config)
 
     rules = NetworkRules(config.network.allow)
-    host = None if source.get("connection") else find_host(source)  # a connection brings its own permission
     if not (private := list(filter(rules.find_block_reason, list_private_addresses(host)))):
         return config
     print_warning(f"a node reaches {host} only through a connection, or with [network] allow = {format_json(private)}")
     network = msgspec.structs.replace(config.network, allow=(*config.network.allow, *private))
+    return msgspec.structs.replace(config, network=network)
+
+
+def _allow_private_hosts(config: "Config") -> "Config":
+    from plugins.shared.network.net import METADATA_NETWORKS
+
+    network = msgspec.structs.replace(
+        config.network, allow=("0.0.0.0/0", "::/0"), deny=(*config.network.deny, *METADATA_NETWORKS)
+    )
     return msgspec.structs.replace(config, network=network)
 
 

@@ -257,6 +257,9 @@ class _KnownTable(SchemaManager):
 
     track_table = describe_table
 
+    def forget_table(self, name: str) -> None:
+        """Keep the rules that were read, because the table is locked."""
+
     async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         columns = await self.describe_columns(keyed_table)
         wanted = {field: columns[field].value_type for field in map(self._db.fold_case, key)}

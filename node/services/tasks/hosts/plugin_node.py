@@ -110,7 +110,12 @@ class PluginNodes:
         keys = list(dict.fromkeys(reference.key for reference in needed))
         chosen = sorted(node for node in nodes if shortfalls[node] == best)
         chosen.sort(key=lambda node: [rank_version(nodes[node].plugins[key]) for key in keys], reverse=True)
-        return PluginChoice(chosen, _describe_shortfall(needed, nodes[me]))
+
+        # If a running node has the plugins and lacks only an option, that option is what the user must hear of.
+        running = {me} | (nodes.keys() & self._host.core.ownership.get_live_nodes())
+        nearest = min(sorted(running), key=shortfalls.__getitem__)
+        lacks_only_options = not shortfalls[nearest].plugins and shortfalls[nearest].options
+        return PluginChoice(chosen, _describe_shortfall(needed, nodes[nearest if lacks_only_options else me]))
 
     def _is_built_in(self, reference: PluginReference) -> bool:
         plugin = self._host.registry.find_plugin(reference.kind, reference.name)
@@ -219,7 +224,7 @@ class PluginNodes:
         self, choice: PluginChoice, outdated: Sequence[NodeId], *, key: str, may_have_acted: bool
     ) -> Refused:
         def join_names(nodes: Sequence[NodeId]) -> str:
-            return ", ".join(sorted(self._host.node_info[node].name for node in nodes))
+            return " or ".join(sorted(self._host.node_info[node].name for node in nodes))
 
         if outdated:
             detail = (

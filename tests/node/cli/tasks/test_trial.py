@@ -2,13 +2,14 @@
 
 import json
 import threading
+from collections.abc import AsyncIterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 
 from collect_node._plugin.options import Secret
-from collect_node.plugin import Batch, PluginContext, PluginOptions, RecordError, Transform
+from collect_node.plugin import Batch, PluginContext, PluginOptions, Record, RecordError, RecordSource, Transform
 from node.cli.app import run_command
 from plugins.registry import Registry
 from plugins.starter.source import StarterSource
@@ -98,6 +99,14 @@ class PasswordLeakingSource(StarterSource):
         raise ValueError(f"cannot sign in with {context.options.password}")
 
 
+class LoopbackSource(RecordSource[PluginOptions]):
+    """Only its code knows the host to which it connects."""
+
+    async def read_records(self) -> AsyncIterator[Record]:
+        for address in await self.context.network.check_host("127.0.0.1", 11211):
+            yield {"address": address}
+
+
 class ShortNameTransform(Transform):
     """Refuses long names."""
 
@@ -113,11 +122,25 @@ class ShortNameTransform(Transform):
 
 @pytest.fixture
 def plugins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of this environment, and the two above."""
+    """Those of this environment, and the three above."""
     registry = Registry.from_entry_points()
     registry.add("source", "leaky", PasswordLeakingSource)
+    registry.add("source", "loopback", LoopbackSource)
     registry.add("transform", "short", ShortNameTransform)
     monkeypatch.setattr(Registry, "from_entry_points", lambda: registry)
+
+
+@pytest.mark.usefixtures("plugins")
+def test_an_outside_source_reaches_private_addresses_unless_a_config_forbids_it(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (folder / "towns.toml").write_text(TASK.replace('plugin = "csv"\npath = "towns.csv"', 'plugin = "loopback"'))
+    assert run_command(["try", "towns.toml"]) == 0
+    assert "127.0.0.1" in capsys.readouterr().out
+
+    (folder / "node.toml").write_text("")
+    assert run_command(["try", "towns.toml", "--config", "node.toml"]) == 1
+    assert "which is loopback" in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("plugins")
