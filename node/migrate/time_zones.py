@@ -33,7 +33,7 @@ from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.relation import Relation
 from plugins.sql.state_place import locate_state
 from plugins.sql.writing.state import IDENTITIES
-from plugins.sql.writing.table_states import unwrap_identity
+from plugins.sql.writing.table_states import StoredStates
 
 _EFFECTS = {
     "gained": "times without a zone are read as {zone} in {columns}",
@@ -292,7 +292,7 @@ async def _read_used_zones(endpoints: Endpoints, record: MigrationRecord) -> dic
     place = await locate_state(sink, endpoints.choose_sink_schema(record))
     zones = []
     if await place.has_table(sink, IDENTITIES):
-        for (text,) in await sink.fetch_rows(f"SELECT identity FROM {place.quote_table(sink, IDENTITIES)}"):
-            if identity := decode_identity(unwrap_identity(text or "")):
+        for text in await StoredStates(sink, place).list_identities():
+            if identity := decode_identity(text):
                 zones.append(identity.time_zones.zones)
     return {"gained": {each.to_instant for each in zones} - {UTC}, "lost": {each.to_local for each in zones} - {UTC}}

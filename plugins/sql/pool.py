@@ -28,7 +28,11 @@ IDLE_TIMEOUT = 20.0
 It must stay well below `STALL_TIMEOUT`, after which MySQL closes the connection of a sink.
 """
 LINGER = 0.75
-"""Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds."""
+"""Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds.
+
+If tasks keep arriving at longer intervals, as those of an application do, one connection of the sinks stays until
+`IDLE_TIMEOUT`. Otherwise each task would pay the round trips of a login.
+"""
 SCOPE_LINGER = 0.05
 """Both limits for the source of a scope. Hundreds may follow each other, each with a database on one server."""
 MAX_LIFETIME = 300.0
@@ -62,19 +66,32 @@ class ConnectionPool(Pool):
         self._users = 0
         self._expired_until = 0.0
         self._linger: asyncio.TimerHandle | None = None
+        self._unused_since: float | None = None
+        """The monotonic time at which `LINGER` has ended, unless there has been a user since."""
+        self._is_used_regularly = False
 
     def add_user(self) -> None:
         """Count a source or a sink that may need connections until `remove_user`."""
         self._users += 1
         if self._linger is not None:
             self._linger.cancel()
+        if self._unused_since is not None:
+            self._is_used_regularly = time.monotonic() - self._unused_since < IDLE_TIMEOUT
+            self._unused_since = None
 
     def remove_user(self) -> None:
         self._users -= 1
         if not self._users:
-            self._linger = asyncio.get_running_loop().call_later(
-                self._linger_seconds or LINGER, self._discard_idle_connections
-            )
+            self._linger = asyncio.get_running_loop().call_later(self._linger_seconds or LINGER, self._end_linger)
+
+    def _end_linger(self) -> None:
+        self._unused_since = time.monotonic()
+        unneeded = list(self._idle)
+        is_for_sinks = self._places is not None
+        if is_for_sinks and self._is_used_regularly:
+            unneeded = unneeded[:-1]  # the connection that was used last has its own timer
+        for connection in unneeded:
+            self._discard_connection(connection)
 
     async def acquire(self) -> PooledConnection:
         """Lend the connection that was used last, or a new one. Call `release` afterwards, even if it has broken."""
@@ -106,12 +123,9 @@ class ConnectionPool(Pool):
 
     async def close(self) -> None:
         """Close the idle connections."""
-        self._discard_idle_connections()
-        await asyncio.gather(*self._closing)
-
-    def _discard_idle_connections(self) -> None:
         for connection in list(self._idle):
             self._discard_connection(connection)
+        await asyncio.gather(*self._closing)
 
     async def _wait_for_place(self) -> None:
         if self._places is not None:

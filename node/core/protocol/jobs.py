@@ -145,6 +145,8 @@ UNLEASED_KINDS = frozenset(JobKind) - {
 }  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 
+SHORT_RECEIPTS_PROTOCOL = 9
+"""The first protocol whose nodes read `plugins.sql.writing.short_receipts`."""
 BATCH_KEY_PROTOCOL = 9
 """The protocol from which on sinks upsert by a key that a source declares only in its batches."""
 

@@ -38,7 +38,7 @@ from plugins.sql.writing.newest_rows import (
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import SinkPart
 from plugins.sql.writing.state import CLAIMS_TABLE, TABLES, TARGETS
-from plugins.sql.writing.table_states import unwrap_identity
+from plugins.sql.writing.table_states import StoredStates, unwrap_identity
 from plugins.sql.writing.writer import (
     ROWS_PER_STATEMENT,
     Destination,
@@ -119,7 +119,9 @@ class TableCopy(SinkPart):
         if has_times and not history.identity:
             history = replace(history, others=await self.state.list_other_writers(includes_own=True))
         if has_times:
-            self.schemas.adopt_zones(replace(history, identity=unwrap_identity(history.identity)))
+            states = StoredStates(self.db, self.state.place)
+            stored = await states.read_full_receipt(self.state.sink_table, history.identity)
+            self.schemas.adopt_zones(replace(history, identity=unwrap_identity(stored)))
 
     async def was_erased(self) -> bool:
         if await self.state.place.has_table(self.db, CLAIMS_TABLE):

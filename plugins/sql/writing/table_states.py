@@ -6,7 +6,7 @@ left out, because a run that has begun must continue in the steps of `plugins.sq
 Most tasks that write into a shared table run only once. Such a task stores a `CompactState` in the place of its
 identity, which stands for a dozen rows. These are written when the task returns: to repeat a run whose report was
 lost, to run again, or to erase records. It is never deleted, because the database cannot know that the mesh has
-recorded the run.
+recorded the run. To save space, it is stored as its difference from the table's first one; see `short_receipts`.
 
 The tasks of a bulk submit store their `CompactState` in the `Receipts` of their submission, which is one row of
 `IDENTITIES`. Such a task has either a receipt or a row of its own. A transaction that gives it one of them first locks
@@ -32,6 +32,7 @@ from plugins.sql.database import PLACEHOLDER, Database, Row, group_rows
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.ownership import Claims, TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import add_server_zone
+from plugins.sql.writing.short_receipts import FIRST_RECEIPT, SHORT_PREFIX, expand_receipt, shorten_receipt
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
     COUNTS,
@@ -87,7 +88,8 @@ class StoredState:
     """A settled sink table.
 
     `staging`: the staging tables that its runs have named. `min_rows`: see `COUNTS`. `has_other_writer`: another task
-    fills the table too. `marks`: those of its last publish; see `newest_rows`.
+    fills the table too. `marks`: those of its last publish; see `newest_rows`. `first_receipt`: that of its table, or
+    "" if there is none yet; see `short_receipts`.
     """
 
     history: SinkHistory = dataclasses.field(default_factory=SinkHistory)
@@ -96,6 +98,7 @@ class StoredState:
     min_rows: int | None = None
     has_other_writer: bool = False
     marks: Sequence[RowMark] = ()
+    first_receipt: str = ""
 
     @property
     def published(self) -> tuple[int, str] | None:
@@ -119,6 +122,8 @@ class StoredStates:
     _receipts: dict[StateKey, Receipts] = dataclasses.field(default_factory=dict)
     """The locked rows of submissions. `_places` locates their tasks."""
     _changed_receipts: set[StateKey] = dataclasses.field(default_factory=set)
+    _first_receipts: dict[StateKey, str] = dataclasses.field(default_factory=dict)
+    """The rows of `FIRST_RECEIPT` to add."""
 
     async def list_sink_tables(self, task: str) -> list[str]:
         """List all sink tables of a task, whatever their state."""
@@ -134,14 +139,15 @@ class StoredStates:
 
         `has_scopes`: the tasks are scopes. They also have the claims of their owner, and see no other writer.
         """
+        names = {name for _, name in keys}
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
         # The fences come first, so that the other rows are read under their locks.
         fences, identities, claims, writers = await self.db.gather(
             self._select_rows(TARGETS, columns, keys, lock),
-            self._select_rows(IDENTITIES, "identity", keys),
+            self._select_rows(IDENTITIES, "identity", [*keys, *((FIRST_RECEIPT, name) for name in names)]),
             self._select_claims(keys, has_scopes=has_scopes),
-            self._select_writers(() if has_scopes else {name for _, name in keys}),
+            self._select_writers(() if has_scopes else names),
         )
 
         known = list(fences)
@@ -169,6 +175,7 @@ class StoredStates:
                 min_rows=counts[key][0][0] if counts[key] else None,
                 has_other_writer=any(set(tasks) != {task} for _, *tasks in writers[name]),
                 marks=decode_marks(next((high for run, _, high in positions[key] if run == MARKS_RUN), "")),
+                first_receipt=next((text for (text,) in identities[FIRST_RECEIPT, name]), ""),
             )
         return states
 
@@ -194,14 +201,34 @@ class StoredStates:
         if not rows:
             return
 
-        tasks, names = zip(*rows, strict=True)
-        empty = {"task": tasks, "target": names, "identity": [Receipts().encode()] * len(rows)}
-        keep = self.db.writer.build_upsert_clause(PRIMARY_KEYS[IDENTITIES], PRIMARY_KEYS[IDENTITIES])
-        await self.db.writer.insert_rows(self.place.schema, IDENTITIES + self.place.suffix, empty, keep)
+        await self._insert_missing_identities(dict.fromkeys(rows, Receipts().encode()))
         stored = await self._select_rows(IDENTITIES, "identity", rows, f" ORDER BY 1, 2{self.db.for_update}")
         if not all(stored[row] for row in rows):
             raise Retryable(f"{self.db.label}: another task has just taken the table over", code="conflict")
         self._receipts = {row: Receipts.decode(text) for row in rows for (text,) in stored[row]}
+
+    async def _insert_missing_identities(self, texts: Mapping[StateKey, str]) -> None:
+        """Insert rows of `IDENTITIES` in the order of their keys, and leave those that exist as they are."""
+        keys = sorted(texts)
+        tasks, names = zip(*keys, strict=True)
+        columns = {"task": tasks, "target": names, "identity": [texts[key] for key in keys]}
+        keep = self.db.writer.build_upsert_clause(PRIMARY_KEYS[IDENTITIES], PRIMARY_KEYS[IDENTITIES])
+        await self.db.writer.insert_rows(self.place.schema, IDENTITIES + self.place.suffix, columns, keep)
+
+    async def read_full_receipt(self, name: str, stored: str) -> str:
+        """Expand a task's text in `IDENTITIES` if it is a short receipt of the table `name`. Raises Permanent."""
+        if not stored.startswith(SHORT_PREFIX):
+            return stored
+        key = (FIRST_RECEIPT, name)
+        first = await self._select_rows(IDENTITIES, "identity", [key])
+        return expand_receipt(stored, next((text for (text,) in first[key]), ""))
+
+    async def list_identities(self) -> list[str]:
+        """List the identities of all tasks, without those in the receipts of submissions. Raises Permanent."""
+        statement = f"SELECT task, target, identity FROM {self.place.quote_table(self.db, IDENTITIES)}"
+        rows = await self.db.fetch_rows(statement)
+        first = {name: text for task, name, text in rows if task == FIRST_RECEIPT}
+        return [unwrap_identity(expand_receipt(text or "", first.get(name, ""))) for _, name, text in rows]
 
     async def fence_new_tasks(self, keys: Collection[StateKey]) -> None:
         """Keep others from storing the first state of these tasks. Raises Retryable if one of them was faster."""
@@ -287,14 +314,27 @@ class StoredStates:
             for field in fields - stored.get((name, claim), set()):
                 self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
-    def add_compact_state(self, key: StateKey, state: CompactState, *, allows_receipt: bool) -> None:
-        """Add the first state of a task. Call `fence_new_tasks` before."""
+    def add_compact_state(
+        self, key: StateKey, state: CompactState, *, allows_receipt: bool, first_receipt: str | None = None
+    ) -> None:
+        """Add the first state of a task. Call `fence_new_tasks` before.
+
+        `first_receipt`: see `StoredState`. None: some node cannot read short receipts.
+        """
         if allows_receipt and key in self._places:
             row, number = self._places[key]
             self._receipts[row].add_receipt(number, replace(state, fields=[]).encode(), state.fields)
             self._changed_receipts.add(row)
-        else:
-            self.add_row(key, build_identity_row(state.encode()), is_new=True)
+            return
+
+        text = state.encode()
+        if first_receipt:
+            text = shorten_receipt(text, first_receipt)
+        elif first_receipt is not None:
+            # This receipt stays long, because another transaction may be the one that stores the first.
+            _, name = key
+            self._first_receipts.setdefault((FIRST_RECEIPT, name), text)
+        self.add_row(key, build_identity_row(text), is_new=True)
 
     async def flush_rows(self) -> None:
         """Write the added rows. They are sorted, so that two transactions lock them in the same order."""
@@ -312,6 +352,8 @@ class StoredStates:
                 upserted = key if table == TABLES else list(columns)
                 on_conflict = "" if is_new else writer.build_upsert_clause(upserted, key)
                 await writer.insert_rows(self.place.schema, table + self.place.suffix, columns, on_conflict)
+            if self._first_receipts:
+                await self._insert_missing_identities(self._first_receipts)
 
 
 def _build_settled_history(
@@ -340,14 +382,14 @@ def _group_claims(name: str, rows: Sequence[Row]) -> Claims:
 
 
 def unwrap_identity(identity: str) -> str:
-    """Return the identity that the node has stored, also if it is part of a `CompactState`."""
+    """Return the identity that the node has stored, also if it is part of a `CompactState` in full."""
     if not is_compact(identity):
         return identity
     return CompactState.decode(identity).identity
 
 
 def is_compact(identity: str | None) -> bool:
-    return (identity or "").startswith(COMPACT_PREFIX)
+    return (identity or "").startswith((COMPACT_PREFIX, SHORT_PREFIX))
 
 
 async def insert_first_identity(ownership: TableOwnership, name: str, identity: str) -> None:
@@ -377,8 +419,8 @@ async def _expand_state(ownership: TableOwnership, name: str) -> None:
     async with ownership.db.transaction():
         for (identity,) in await ownership.state.select_rows(IDENTITIES, "identity", ownership.db.for_update):
             if is_compact(identity):
-                state = CompactState.decode(identity)
                 stored = StoredStates(ownership.db, ownership.state.place)
+                state = CompactState.decode(await stored.read_full_receipt(name, identity))
                 shards = {shard: Checkpoint(*end) for shard, end in state.shards.items()}
                 stored.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
                 stored.add_row((ownership.task, name), build_identity_row(state.identity))
