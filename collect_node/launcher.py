@@ -10,9 +10,7 @@ import importlib
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 
-from collect_node.platform.installation import INTERNAL_ROOT
-
-INTERNAL_PACKAGES = frozenset({"gossip", "node", "plugins", "sharding", "state", "tui"})
+from collect_node.platform.installation import INTERNAL_PACKAGES, INTERNAL_ROOT
 
 
 class _InternalFinder:

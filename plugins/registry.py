@@ -22,7 +22,7 @@ from collect_node._plugin.base import find_fault
 from collect_node._plugin.data import OutputFiles
 from collect_node._plugin.faults import LOCAL_FAULT
 from collect_node._plugin.traits import SinkTraits
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 from collect_node.plugin import FollowsLog, Permanent, Plugin, Sink, Source, Transform, WritesFiles
 from collect_node.schema.spec import NO_SOURCE
 from plugins import maturity

@@ -74,7 +74,7 @@ from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.options import PluginOptions
 from collect_node._plugin.types import Field, Schema, Type
 from collect_node._plugin.values import count_special_numbers, to_json_value
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 
 if TYPE_CHECKING:
     import typing_extensions

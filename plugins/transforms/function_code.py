@@ -21,8 +21,7 @@ from typing import Any
 
 from collect_node._plugin.functions import LIBRARY_FOLDERS, InvalidFunction, MissingCode, describe_exception
 from collect_node._plugin.remedies import Phrase
-from collect_node.launcher import INTERNAL_PACKAGES
-from collect_node.platform.installation import INTERNAL_ROOT
+from collect_node.platform.installation import INTERNAL_PACKAGES, INTERNAL_ROOT
 from collect_node.plugin import Retryable
 from collect_node.schema.code import CodeBundle
 from plugins.shared.options.decoding import find_nearest_name

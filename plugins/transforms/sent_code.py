@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 
 from collect_node._plugin.functions import InvalidFunction
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 from collect_node.plugin import PluginContext
 from collect_node.schema.code import MAX_CODE_BYTES, CodeBundle
 from plugins.transforms.function_code import (

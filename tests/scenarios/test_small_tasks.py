@@ -18,16 +18,13 @@ from node.execution.host.plugin_host import Cadence
 from tests.plugins.databases import ScratchDatabase, connect_session, kill_sessions, postgres
 from tests.plugins.http_server import serve_api
 from tests.scenarios.mesh import Mesh, Node, fetch_cluster, fetch_shards, submit_task, wait_for_end, wait_until
-from tests.scenarios.worker_kills import HOLD, kill_workers
-from tests.support.group_commits import TABLE, TRIGGERS
+from tests.scenarios.worker_kills import HOLD, HOLD_COMMITS, kill_workers
+from tests.support.group_commits import IS_RECEIPT, TABLE, TRIGGERS
 
 __all__ = ["postgres"]
 
 TASKS = int(os.environ.get("SMALL_TASKS", "300"))
 KILLS = int(os.environ.get("SMALL_KILLS", "2"))
-HOLD_COMMITS = """
-CREATE CONSTRAINT TRIGGER hold AFTER INSERT OR UPDATE ON _collect._collect_identities DEFERRABLE INITIALLY DEFERRED
-FOR EACH ROW EXECUTE FUNCTION hold()"""
 
 pytestmark = pytest.mark.processes
 
@@ -141,7 +138,7 @@ async def test_a_small_file_is_stored_by_the_job_that_plans_it(small_tasks: Smal
         )
     small_tasks.count = 30
     small_tasks.check_rows()
-    receipts = "SELECT task FROM _collect._collect_identities WHERE identity LIKE 'receipt:%'"
+    receipts = f"SELECT task FROM _collect._collect_identities WHERE {IS_RECEIPT}"
     assert base.fetch_rows(receipts) == [{"task": ids[1]}]
     assert [shard.state for shard in await fetch_shards(node, ids[1])] == ["succeeded"]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, PluginOptions, Record, Source
-from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import SHORT_RECEIPTS_PROTOCOL, JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -25,6 +25,7 @@ from tests.node.execution.conftest import job
 from tests.plugins.databases import Session, name_state_table
 
 TABLE = "CREATE TABLE items (id bigint PRIMARY KEY, n bigint CHECK (n >= 0), note varchar(99))"
+IS_RECEIPT = "(identity LIKE 'receipt:%' OR identity LIKE '~%') AND task <> '(first receipt)'"
 LOG = "INSERT INTO writes VALUES (new.id)"
 TRIGGERS = {
     "postgresql": [
@@ -65,6 +66,7 @@ class Worker:
         self, task: str, *pages: list[Record], sink: dict[str, Any] | None = None, **fields: Any
     ) -> JobReport:
         fields.setdefault("is_mesh_upgraded", True)
+        fields.setdefault("mesh_protocol", SHORT_RECEIPTS_PROTOCOL)
         reports: list[JobReport] = []
         await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run(handle_job)
         return reports[-1]
@@ -74,7 +76,7 @@ class Worker:
         return sorted(map(tuple, self.session.run(statement)))
 
     def list_receipts(self) -> list[str]:
-        return [task for (task,) in self.select("SELECT task FROM _collect_identities WHERE identity LIKE 'receipt%'")]
+        return [task for (task,) in self.select(f"SELECT task FROM _collect_identities WHERE {IS_RECEIPT}")]
 
 
 def create_worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:

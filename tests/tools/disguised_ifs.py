@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 
 ROOT = Path(__file__).parents[2]
 EMPTY_VALUES = frozenset({"()", "[]", "{}", "set()", "0", "''", "b''"})

@@ -6,6 +6,7 @@ The installation needs root, and the Debian packages `mmdebstrap` and `systemd-c
 """
 
 import asyncio
+import itertools
 import json
 import os
 import random
@@ -27,7 +28,7 @@ from aiohttp import web
 from collect_node.grouping import chunk_by_count
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.http_server import serve_api
 from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog, wait_for_limits
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
@@ -35,6 +36,7 @@ from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
 from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, PROXY
 from tests.scenarios.versions import build_later_version
+from tests.scenarios.worker_kills import HOLD, HOLD_COMMITS
 from tests.support.keyed_source import CODE as KEYED_SOURCE
 from tests.support.keyed_source import KeyedDatabase, read_rows
 from tests.support.outside_plugins import install_plugin
@@ -420,6 +422,57 @@ async def test_upgrade_keeps_the_mode_of_a_plugins_copy(tmp_path: Path, programs
             assert not await run_task(name, full_refresh=True)
             assert not await run_task(name)
             assert read_rows(mesh.root / f"{name}.db") == read_rows(database.path)
+
+
+async def test_upgrade_recognises_the_commits_of_single_tasks(
+    pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str
+) -> None:
+    """A node is killed while its COMMIT completes, and returns in the other version. It must not append again."""
+    old, new = programs
+    a, b = pair.nodes
+    base = ScratchDatabase(postgresql_logical)
+    numbers = itertools.count()
+
+    async def submit_item() -> str:
+        source = {"plugin": "http", "url": api.build_url(f"/{next(numbers)}")}
+        sink = {"plugin": "sql", "url": base.url, "table": "items", "mode": "append"}
+        return (await submit_task(a, {"source": source, "sink": sink, "placement": {"nodes": [b.name]}})).id
+
+    async def lose_report(next_program: Path) -> None:
+        async def list_commits() -> list[dict[str, int]]:
+            return base.fetch_rows("SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted")
+
+        for _ in range(2):  # so the table exists, and has its first receipt
+            assert (await wait_for_end(a, await submit_item())).state == "succeeded"
+        base.run("DROP TRIGGER IF EXISTS hold ON _collect._collect_identities", HOLD_COMMITS)
+        with connect_session(base.url) as session:
+            session.run("SELECT pg_advisory_lock(1)")
+            task = await submit_item()
+            await wait_until(list_commits, "the commit waits")
+            b.send_signal(signal.SIGKILL, workers=True)
+            await b.wait_for_exit()
+        b.program = next_program
+        await b.start()
+        assert (await wait_for_end(a, task)).state == "succeeded"
+
+    def count_short_receipts() -> int:
+        return len(base.fetch_rows("SELECT task FROM _collect._collect_identities WHERE identity LIKE '~%'"))
+
+    async def answer_item(request: web.Request) -> web.Response:
+        return web.json_response({"id": int(request.path[1:])})
+
+    base.run(HOLD)
+    async with serve_api() as api:
+        api.handler = answer_item
+        for program in (new, old, new):
+            await lose_report(program)
+        if (await fetch_cluster(a)).nodes[0].version == PREVIOUS_VERSION and find_previous_release():
+            assert count_short_receipts() == 0
+
+        await finish_upgrade(pair, a, new)
+        await lose_report(new)
+    assert count_short_receipts() > 0
+    assert base.fetch_rows("SELECT id FROM items ORDER BY id") == [{"id": number} for number in range(next(numbers))]
 
 
 async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:

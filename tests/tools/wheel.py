@@ -11,7 +11,7 @@ import zipfile
 from pathlib import Path
 from urllib.request import urlopen
 
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 
 SOURCE = Path(__file__).resolve().parents[2]
 INTERNAL_FOLDER = "collect_node/_internal/"

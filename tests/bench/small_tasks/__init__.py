@@ -4,6 +4,7 @@ __main__  the rows of the report, and their limits
 api       the server that the tasks read
 lab       starts the API, the databases, and the meshes, and builds the tasks that use them
 meters    measures one load on a fresh mesh, or the plain loop
+paced     measures single submits at the pace of an application
 workloads measures the real task with other responses, transforms, sources and sinks
 probe     times requests to a mesh from a process of its own
 """

@@ -1,4 +1,4 @@
-"""Measures small tasks in about fifteen minutes, and fails if a figure misses its limit.
+"""Measures small tasks in about twenty minutes, and fails if a figure misses its limit.
 
 A "real" task has named connections, a token, a transform, a rate key and a priority. It makes one GET, and upserts one
 row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "empty" task does neither.
@@ -21,7 +21,7 @@ import uvloop
 from tests.bench import rates, ratios
 from tests.bench.figures import Figure
 from tests.bench.peers import PAGE
-from tests.bench.small_tasks import meters, workloads
+from tests.bench.small_tasks import meters, paced, workloads
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
 from tests.bench.small_tasks.probe import Request
@@ -104,6 +104,24 @@ async def report_single_submits(lab: Lab) -> AsyncIterator[Figure]:
     yield Figure("real, one request with a key each", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=18)
 
 
+async def report_paced_submits(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        loop = await paced.measure_paced_loop(lab, sink)
+        cost = await paced.measure_paced_tasks(lab, sink)
+
+    name = f"real, {paced.PACE} requests a second"
+    median_ms = statistics.median(cost.distant_seconds) * 1000
+    yield Figure(name, cost.cpu / loop, "x a paced loop", f"{cost.cpu * 1000:.2f} ms each", at_most=12)
+    yield Figure(f"{name}, to PostgreSQL", cost.round_trips, "round trips", at_most=7)
+    yield Figure("real, one request a second, to PostgreSQL", cost.rare_round_trips, "round trips", at_most=8)
+    yield Figure(f"{name}, median with {paced.DISTANCE * 1000:.0f} ms to PostgreSQL", median_ms, "ms", at_most=350)
+    yield Figure(f"{name}, receipt", cost.state_bytes, "bytes", at_most=250)
+
+    async with run_database("MySQL") as sink:
+        cost = await paced.measure_paced_tasks(lab, sink)
+    yield Figure(f"{name}, to MySQL", cost.round_trips, "round trips", at_most=8)
+
+
 async def report_fetch(lab: Lab) -> AsyncIterator[Figure]:
     loop = await measure_plain_loop(lab)
     cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
@@ -149,10 +167,10 @@ async def report_control(lab: Lab) -> AsyncIterator[Figure]:
     requests: tuple[Request, ...] = ("status", "pause", "edit")
     highest = await measure_load(lab, Load(lambda _: EMPTY, 3 * EMPTY_TASKS, requests=requests))
     pace = min(PACE, highest.rate * 2 / 3)
-    paced = await measure_load(lab, Load(lambda _: EMPTY, round(pace * PACED_SECONDS), pace=pace, requests=requests))
+    steady = await measure_load(lab, Load(lambda _: EMPTY, round(pace * PACED_SECONDS), pace=pace, requests=requests))
 
     for request in requests:
-        yield _make_latency_figure(f"{request} at a paced {paced.rate:,.0f} tasks/s", paced.latencies[request])
+        yield _make_latency_figure(f"{request} at a paced {steady.rate:,.0f} tasks/s", steady.latencies[request])
     all_requests = [seconds for request in requests for seconds in highest.latencies[request]]
     yield _make_latency_figure(f"all three at the highest rate, {highest.rate:,.0f} tasks/s", all_requests, math.inf)
 
@@ -188,6 +206,7 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "folder": report_folder_growth,
     "three-nodes": report_three_nodes,
     "single": report_single_submits,
+    "paced": report_paced_submits,
     "sinks": report_sinks,
     "fetch": report_fetch,
     "queues": report_queues,

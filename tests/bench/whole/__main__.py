@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from collect_node.launcher import INTERNAL_PACKAGES
+from collect_node.platform.installation import INTERNAL_PACKAGES
 from plugins.files.stores.uploads import CLOSED_SECONDS
 from tests.bench import rates
 from tests.bench.ratios import extract_revision

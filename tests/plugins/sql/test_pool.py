@@ -109,6 +109,25 @@ async def test_broken_idle_and_old_connections_are_replaced(
     await wait_until_closed(base)
 
 
+async def test_one_connection_of_the_sinks_waits_for_tasks_that_keep_arriving(
+    base: ScratchDatabase, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "LINGER", 0.01)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 600)
+    context = build_context(base, shared, table="t")
+    await use_session(context, target="t")
+    await wait_until_closed(base)  # a single task leaves no connection
+
+    sessions = await asyncio.gather(*(use_session(context, target="t") for _ in range(3)))
+    async with asyncio.timeout(60):
+        while len(list_sessions(base) & set(sessions)) > 1:
+            await asyncio.sleep(0.05)
+    await asyncio.sleep(0.05)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 0.2)
+    assert await use_session(context, target="t") in sessions
+    await wait_until_closed(base)
+
+
 @pytest.mark.parametrize("target", ["", "t"])
 async def test_an_unfinished_transaction_does_not_reach_the_next_task(
     base: ScratchDatabase, shared: dict[Any, Any], target: str

@@ -18,7 +18,7 @@ from node.execution.jobs import small_runs
 from node.execution.jobs.planning import agree_on_plan
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
-from tests.plugins.databases import Session, open_session, shared
+from tests.plugins.databases import Session, name_state_table, open_session, shared
 from tests.support.group_commits import TABLE, TRIGGERS, PagesSource, Worker, count_stored, create_worker
 
 __all__ = ["shared"]
@@ -98,6 +98,43 @@ async def test_a_receipt_stands_for_the_whole_state(worker: Worker) -> None:
     assert await sink.erase_records(Erasure(task="t3", field="id", values=("3",))) == 1
     await sink.shutdown()
     assert worker.select("SELECT * FROM items WHERE id > 0") == [(1, 5, None), (2, 2, "old")]
+
+
+async def test_receipts_become_short_only_when_all_nodes_read_that_form(worker: Worker) -> None:
+    def list_short_receipts() -> list[tuple[str]]:
+        return worker.select("SELECT task FROM _collect_identities WHERE identity LIKE '~%' AND length(identity) < 40")
+
+    for number in (1, 2):
+        await worker.run(f"t{number}", [{"id": number}], mesh_protocol=8)
+    assert worker.select("SELECT task FROM _collect_identities") == [("first",), ("t1",), ("t2",)]
+    assert list_short_receipts() == []
+
+    # Each task has its own time and request, and two transactions race for the row of the first receipt.
+    pasts = {number: TaskPast((1_800_000_000_000 + number,), f"{number * 7**20:016x}"[:16]) for number in range(3, 9)}
+
+    async def run_task(number: int) -> JobReport:
+        return await worker.run(f"t{number}", [{"id": number}], sink={"timeout": 600 + number}, past=pasts[number])
+
+    await asyncio.gather(run_task(3), run_task(4))
+    await asyncio.gather(*map(run_task, range(5, 9)))
+    assert {(f"t{number}",) for number in range(5, 9)} <= set(list_short_receipts())
+
+    # The reports were lost, so the tasks run again.
+    assert [count_stored(await run_task(number)) for number in pasts] == [1] * len(pasts)
+    assert count_stored(await worker.run("t1", [{"id": 1}])) == 1
+    assert worker.select("SELECT id FROM writes") == [(number,) for number in range(9)]
+
+
+async def test_a_task_whose_first_receipt_was_deleted_stores_nothing_again(worker: Worker) -> None:
+    for number in (1, 2):
+        await worker.run(f"t{number}", [{"id": number}])
+    identities = name_state_table(worker.session.url, "identities")
+    worker.session.run(f"DELETE FROM {identities} WHERE task = '(first receipt)'")
+
+    report = await worker.run("t2", [{"id": 2}])
+    assert "the row '(first receipt)' in _collect_identities was changed or deleted" in (report.error or "")
+    assert count_stored(await worker.run("t3", [{"id": 3}])) == 1
+    assert worker.select("SELECT id FROM writes") == [(number,) for number in range(4)]
 
 
 async def test_a_late_identity_does_not_overwrite_a_receipt(worker: Worker) -> None:
