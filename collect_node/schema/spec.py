@@ -19,19 +19,23 @@ Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 
 def _describe_amount(title: str, about: str, pattern: str, **more: float) -> Meta:
     """Describe text in this form, or a number."""
-    schema = {"type": ["string", "number"], "pattern": pattern, "minimum": 0, **more}
+    schema = {"pattern": pattern, "minimum": 0, **more}
     return Meta(title=title, description=about, extra_json_schema=schema)
 
 
 _DURATION = "duration", 'Text such as "250ms", "10m" or "1d", or a number of seconds.'
 _SIZE = "size", 'Text such as "64MiB" or "500kB", or a number of bytes.'
 _RATE = "rate", 'Text such as "50/s" or "600/m", or a number per second.'
-_POSITIVE = r"^[0-9]*[1-9][0-9]*(\.[0-9]+)?"
-Seconds = Annotated[float, _describe_amount(*_DURATION, r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d|w) *)+$")]
-Timeout = Annotated[float, _describe_amount(*_DURATION, _POSITIVE + " *(ms|s|m|h|d|w)$", exclusiveMinimum=0)]
-Bytes = Annotated[int, Meta(le=1 << 30), _describe_amount(*_SIZE, _POSITIVE + " *([kKMGT]i?)?[bB]?$", minimum=1)]
-PerSecond = Annotated[float, _describe_amount(*_RATE, _POSITIVE + " */ *(ms|s|sec|m|min|h|d)$", exclusiveMinimum=0)]
-Volume = Annotated[int, Meta(ge=0, le=1 << 60), _describe_amount(*_SIZE, r"^[0-9]{1,6}(\.[0-9]+)? *([kKMGT]i?)?[bB]?$")]
+_NUMBER = r"[0-9]+(\.[0-9]+)? *"
+_DURATION_TEXT = rf" *({_NUMBER}(ms|s|m|h|d|w) *)+$"
+_SIZE_TEXT = rf" *{_NUMBER}(([kKmMgGtT][iI]?)?[bB] *)?$"
+_RATE_TEXT = rf" *{_NUMBER}/ *([mM][sS]|[sS]([eE][cC])?|[mM]([iI][nN])?|[hH]|[dD]) *$"
+_POSITIVE = "^(?=[^1-9]*[1-9])"
+Seconds = Annotated[float, _describe_amount(*_DURATION, "^" + _DURATION_TEXT)]
+Timeout = Annotated[float, _describe_amount(*_DURATION, _POSITIVE + _DURATION_TEXT, exclusiveMinimum=0)]
+Bytes = Annotated[int, Meta(le=1 << 30), _describe_amount(*_SIZE, _POSITIVE + _SIZE_TEXT, minimum=1)]
+PerSecond = Annotated[float, _describe_amount(*_RATE, _POSITIVE + _RATE_TEXT, exclusiveMinimum=0)]
+Volume = Annotated[int, Meta(ge=0, le=1 << 60), _describe_amount(*_SIZE, "^" + _SIZE_TEXT)]
 Bound = Annotated[str | int | float, Meta(title="value", description="An instant (RFC 3339), a number, or text.")]
 Step = Annotated[
     str | int | float,
@@ -47,7 +51,6 @@ SinkTables = Annotated[
         "`placement`. One section, or a list of them. Required, unless there are `sinks`, or only `steps`.",
         [{"plugin": "jsonl", "path": "out/sales"}],
         max_length=MAX_SINKS,
-        extra_json_schema={"type": ["object", "array"]},
     ),
 ]
 MANUAL = "manual"

@@ -14,6 +14,7 @@ request.py       reads and checks bodies; parameters that many routes share
 request_queue.py makes reads and submits take turns; refuses them in an overload
 response.py      JSON, lines and streams as answers
 route.py         `@get`, `@post` and the other decorators that declare an operation
+schemas.py       the JSON schemas in /openapi.json
 server.py        binds and serves
 sessions.py      the sessions of browsers
 signature.py     reads a method's arguments from the request

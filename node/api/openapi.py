@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from http import HTTPStatus
 from typing import Any
 
-import msgspec
-
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Problem
-from node.api.response import NDJSON, PROBLEM
+from node.api.response import BYTES, NDJSON, PROBLEM, TOML
 from node.api.route import METHODS_WITH_BODY, PATH_VARIABLE, Route, find_routes, get
+from node.api.schemas import build_schemas
 from node.api.signature import Param
 
 COMMON_PROBLEMS = (400, 401, 500)
@@ -51,8 +51,7 @@ class OpenApiRoutes:
 def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     """Build the OpenAPI 3.1 document of these routes."""
     types = {repr(shape): shape for shape in (Problem, *_list_route_types(routes)) if shape is not None}
-    schemas, components = msgspec.json.schema_components(types.values(), ref_template="#/components/schemas/{name}")
-    _describe_task_sections(components)
+    schemas, components = build_schemas(types.values())
     schema_by_type = dict(zip(types, schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -77,16 +76,6 @@ def build_openapi(routes: tuple[Route, ...], version: str) -> dict[str, Any]:
     }
 
 
-def _describe_task_sections(components: dict[str, Any]) -> None:
-    """Say which sections a task needs. Its struct cannot, and has internal defaults for a task of steps alone."""
-    for name in components.keys() & {"TaskSpec", "NewTask", "TaskFile"}:
-        properties = components[name]["properties"]
-        copies = [{"required": ["source", sink]} for sink in ("sink", "sinks") if sink in properties]
-        components[name]["anyOf"] = [*copies, {"required": ["steps"]}]
-        for section in ("source", "sink"):
-            properties[section].pop("default", None)
-
-
 def _list_route_types(routes: Sequence[Route]) -> Iterator[Any]:
     for route in routes:
         yield from (*route.answers.values(), route.body, *(parameter.shape for parameter in route.parameters))
@@ -107,9 +96,19 @@ def _describe_operation(route: Route, schema_by_type: dict[str, Any]) -> dict[st
     if route.signature.description:
         operation["description"] = route.signature.description
     if route.body is not None:
-        content = {media: {"schema": schema_by_type[repr(route.body)]} for media in route.media}
-        operation["requestBody"] = {"required": route.body_required, "content": content}
+        operation["requestBody"] = _describe_body(route, schema_by_type[repr(route.body)])
     return operation
+
+
+def _describe_body(route: Route, schema: dict[str, Any]) -> dict[str, Any]:
+    # Each field of a task has a default, but an empty task is refused.
+    is_task = isinstance(route.body, type) and issubclass(route.body, TaskSpec)
+    # A generated client needs only JSON, and openapi-python-client warns of TOML.
+    media_types = [media for media in route.media if media != TOML]
+    body = {"required": route.body_required or is_task, "content": _describe_content(media_types, schema)}
+    if TOML in route.media:
+        body["description"] = f"You can also send it as TOML, with `Content-Type: {TOML}`."
+    return body
 
 
 def _describe_parameter(parameter: Param, schema_by_type: dict[str, Any]) -> dict[str, Any]:
@@ -124,7 +123,7 @@ def _describe_parameter(parameter: Param, schema_by_type: dict[str, Any]) -> dic
 
 def _describe_responses(route: Route, schema_by_type: dict[str, Any]) -> dict[str, Any]:
     answers = {
-        status: {} if shape is None else {"content": _describe_response_content(route, shape, schema_by_type)}
+        status: {} if shape is None else {"content": _describe_content(route.answer_media, schema_by_type[repr(shape)])}
         for status, shape in route.answers.items()
     }
     for status, answer in answers.items():
@@ -147,9 +146,7 @@ def list_error_statuses(route: Route) -> set[int]:
     return statuses
 
 
-def _describe_response_content(route: Route, shape: Any, schema_by_type: dict[str, Any]) -> dict[str, Any]:
-    """Describe the answer in each media type. NDJSON has no schema of its own: each line is an item of the list."""
-    return {
-        media: {"schema": {"type": "string"} if media == NDJSON else schema_by_type[repr(shape)]}
-        for media in route.answer_media
-    }
+def _describe_content(media_types: Iterable[str], schema: dict[str, Any]) -> dict[str, Any]:
+    """Describe a body in each media type. JSON Schema cannot describe bytes, or the lines of NDJSON."""
+    binary = {"type": "string", "format": "binary"}
+    return {media: {"schema": binary if media in (BYTES, NDJSON) else schema} for media in media_types}

@@ -1,6 +1,7 @@
 """What /openapi.json calls valid is not refused as invalid."""
 
 import json
+import math
 import re
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,12 +15,14 @@ from hypothesis import strategies as st
 
 from collect_node.schema.sites import SITE_PATH
 from node.api.openapi import build_openapi
+from node.spec.units import parse_duration, parse_rate, parse_size
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_until_ready
 
 pytestmark = pytest.mark.costly
 
 DOCUMENT = json.loads(json.dumps(build_openapi(ROUTES, "1")))
+AMOUNT_PARSERS = {"duration": parse_duration, "size": parse_size, "rate": parse_rate}
 STREAMING_OPERATIONS = {"read_events", "verify"}
 OPERATIONS = {
     operation["operationId"]: (method, path, operation)
@@ -33,6 +36,8 @@ def build_value_strategy(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
     """Values that the schema allows. Understands what the description uses."""
     if "$ref" in schema:
         return build_value_strategy(DOCUMENT["components"]["schemas"][schema["$ref"].rpartition("/")[2]])
+    if schema.get("title") in AMOUNT_PARSERS:
+        return _build_amount_strategy(schema)
     if "anyOf" in schema:
         return st.one_of(*map(build_value_strategy, schema["anyOf"]))
     if schema.get("format") == "cidr":
@@ -45,8 +50,16 @@ def build_value_strategy(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
         return st.datetimes().map(lambda time: f"{time.isoformat()}Z")
     if "enum" in schema:
         return st.sampled_from(schema["enum"])
-    kinds = schema.get("type", ["string", "number"])
-    return st.one_of(*(_build_type_strategy(kind, schema) for kind in ([kinds] if isinstance(kinds, str) else kinds)))
+    kinds = [schema["type"]] if "type" in schema else ["string", "number"]
+    return st.one_of(*(_build_type_strategy(kind, schema) for kind in kinds))
+
+
+def _build_amount_strategy(schema: dict[str, Any]) -> st.SearchStrategy[Any]:
+    """A number or text. The bounds of the number also hold for the text, which a pattern cannot express."""
+    number, text = schema["anyOf"]
+    parse = AMOUNT_PARSERS[schema["title"]]
+    low, high = number["minimum"], number.get("maximum", math.inf)
+    return build_value_strategy(number) | build_value_strategy(text).filter(lambda value: low <= parse(value) <= high)
 
 
 def _build_type_strategy(kind: str, schema: dict[str, Any]) -> st.SearchStrategy[Any]:

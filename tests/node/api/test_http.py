@@ -368,7 +368,8 @@ def test_the_openapi_document_has_the_task_schema() -> None:
     document = build_openapi(ROUTES, "1")
     task = document["components"]["schemas"]["NewTask"]
     assert task["additionalProperties"] is False
-    assert task["anyOf"] == [{"required": ["source", "sink"]}, {"required": ["steps"]}]
+    assert task["if"] == {"required": ["steps"]}
+    assert task["else"] == {"anyOf": [{"required": ["source", "sink"]}]}
     assert "task:none" not in str(document)
 
 
