@@ -7,13 +7,22 @@ from html import escape
 from typing import Any
 
 from collect_node.grouping import group_pairs
-
-Schema = dict[str, Any]
+from node.api.schemas import Schema
 
 ORIGIN = '<span class="origin">http://127.0.0.1:8700</span>'
 """The script of the page replaces the address by that of the node."""
 AUTHORIZATION = '-H "Authorization: Bearer $(collect token api)"'
 METHOD_TONES = {"get": "info", "post": "good", "delete": "failed"}
+FIRST_OPERATIONS = (
+    "create_task",
+    "read_task",
+    "wait_for_run",
+    "pause_task",
+    "resume_task",
+    "retry_task",
+    "cancel_task",
+)
+"""What most applications need. The page begins with these, in the section on tasks."""
 PAGE = """<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>HTTP API · collect</title><link rel="icon" href="/page/icon.svg">
@@ -36,11 +45,13 @@ PAGE = """<!doctype html>
 
 def render_reference(document: dict[str, Any]) -> str:
     types = document["components"]["schemas"]
-    entries = group_pairs(
-        (operation["tags"][0], _render_operation(method, path, operation, types))
-        for path, operations in sorted(document["paths"].items())
-        for method, operation in operations.items()
-    )
+    operations = {
+        operation["operationId"]: (operation["tags"][0], _render_operation(method, path, operation, types))
+        for path, methods in sorted(document["paths"].items())
+        for method, operation in methods.items()
+    }
+    first = [("tasks", operations.pop(name)[1]) for name in FIRST_OPERATIONS]
+    entries = group_pairs([*first, *operations.values()])
     titles = [*sorted(entries, key=lambda tag: (tag != "tasks", tag)), "types"]
     entries["types"] = [
         _render_entry(name, f"<code>{escape(name)}</code>", [name, *schema.get("properties", ())], _render_type(schema))
@@ -85,6 +96,8 @@ def _render_details(operation: dict[str, Any], types: dict[str, Schema]) -> Iter
         if content := body.get("content"):
             schema = next(iter(content.values()))["schema"]
             yield f'<h3>{name}: {_render_shape(schema)} <small class="quiet">{", ".join(content)}</small></h3>'
+            if name == "Request body" and "description" in body:
+                yield f"<p>{_render_text(body['description'])}</p>"
             yield _render_type(types.get(_get_type_name(schema.get("items") or schema), {}))
 
     if errors := [status for status in operation["responses"] if status >= "400"]:
@@ -113,10 +126,10 @@ def _render_curl(method: str, path: str, operation: dict[str, Any], types: dict[
 
 def _build_example(schema: Schema, types: dict[str, Schema], name: str) -> object:
     """Build the smallest value of a schema, from its examples where it has some."""
-    schema = types.get(_get_type_name(schema), schema)
+    schema = types.get(_get_type_name(schema), {}) | schema
     if choices := schema.get("examples") or schema.get("enum"):
         return choices[0]
-    if "anyOf" in schema and "properties" not in schema:  # beside properties, it only says which are required
+    if "anyOf" in schema:
         return _build_example(schema["anyOf"][0], types, name)
     if fields := schema.get("properties"):
         needed = list(schema.get("required", ()))
