@@ -45,7 +45,7 @@ help:
 	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, Django, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars and Jupyter for make test-all (needs micromamba and Maven)"
+	@echo "make servers   install ClickHouse, Django, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars, Jupyter and openapi-python-client for make test-all (needs micromamba and Maven)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -84,7 +84,7 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .kafka-server/ready
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .venv-openapi/ready .kafka-server/ready
 
 .kafka-server/ready: tests/plugins/kafka/pom.xml
 	@command -v mvn >/dev/null || { echo "make servers needs Java 17 and Maven for Kafka: apt-get install maven"; exit 1; }
@@ -93,7 +93,8 @@ servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready
 	@touch $@
 
 .node-servers/ready: Makefile
-	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3
+	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3 \
+		openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3
 	@touch $@
 
 servers-npm: .node-servers/ready
@@ -229,7 +230,8 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 .venv-django/ready: TOOL = django~=5.2 djangorestframework~=3.16 strawberry-graphql~=0.350.0 strawberry-graphql-django~=0.99.0
 # Not in $(VENV): pyarrow imports pandas if it is there, which slows each process and hides a missing dependency.
 .venv-frames/ready: TOOL = pandas~=3.0 polars~=2.0 ipykernel~=7.0
-.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-django/ready .venv-frames/ready:
+.venv-openapi/ready: TOOL = openapi-python-client~=0.29.1
+.venv-airflow/ready .venv-clickhouse/ready .venv-dagster/ready .venv-django/ready .venv-frames/ready .venv-openapi/ready:
 	$(PYTHON) -m venv $(@D)
 	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check $(TOOL)
 	@touch $@
