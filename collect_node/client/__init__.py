@@ -16,6 +16,7 @@ arrow_stream the result of `read`
 errors       the exceptions
 contexts     chooses the nodes and the token
 connection   sends a request, and fails over to the next node if one does not answer
+sessions     keeps the HTTP connections of each event loop
 sse          encodes and decodes server-sent events
 tokens       finds the API token of a node that runs on this host
 

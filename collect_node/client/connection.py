@@ -21,6 +21,7 @@ import msgspec
 from collect_node._plugin.hosts import is_loopback
 from collect_node.client.contexts import normalize_url, resolve_target
 from collect_node.client.errors import InvalidInput, ProblemError, Unconfirmed, Unreachable
+from collect_node.client.sessions import LoopSessions
 from collect_node.client.sse import read_frames
 from collect_node.client.tokens import find_token
 from collect_node.schema.cluster import Event, Node
@@ -198,7 +199,7 @@ class Connection:
         self._timeout = timeout
         self._retry_period = min(timeout, TIMEOUT)
         self._tls = tls
-        self._session: aiohttp.ClientSession | None = None
+        self._sessions = LoopSessions(tls)
         self.answered_by: str | None = None
         """The id of the node that answered last."""
         self.staleness: int | None = None
@@ -224,7 +225,7 @@ class Connection:
     def __copy__(self) -> Self:
         """Return a client with the same settings and known nodes, but with connections of its own."""
         twin = object.__new__(type(self))
-        vars(twin).update(vars(self), _urls=self.urls, _session=None)
+        vars(twin).update(vars(self), _urls=self.urls, _sessions=LoopSessions(self._tls))
         return twin
 
     async def __aenter__(self) -> Self:
@@ -234,10 +235,8 @@ class Connection:
         await self.close()
 
     async def close(self) -> None:
-        """Close the HTTP connections. A later request opens new ones."""
-        if self._session is not None:
-            await self._session.close()
-            self._session = None
+        """Close the HTTP connections of the running event loop. A later request opens new ones."""
+        await self._sessions.close_session()
 
     async def request(self, method: str, path: str, shape: type[T], **options: Unpack[RequestOptions]) -> T:
         """Send any request that `/openapi.json` describes, as in `request("GET", "/v1/cluster", dict)`.
@@ -353,12 +352,10 @@ class Connection:
     async def _send_attempt(
         self, method: str, url: str, headers: dict[str, str], body: bytes | None, limits: "aiohttp.ClientTimeout"
     ) -> "aiohttp.ClientResponse":
-        import aiohttp
         from yarl import URL
 
-        if self._session is None:
-            self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
-        response = await self._session.request(
+        session = await self._sessions.ensure_session()
+        response = await session.request(
             method,
             URL(url, encoded=True),
             headers=headers,
