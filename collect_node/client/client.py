@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import logging
 import math
+import re
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from datetime import timedelta
 from pathlib import Path
 from time import monotonic
 from typing import Any, Literal, Unpack
@@ -92,6 +94,7 @@ BATCH_WAIT_SECONDS = 5
 """For one request of `wait_for_batch`. It stays below the time after which a node counts as silent."""
 Duration = str | float
 """A number of seconds, or text such as "10m" or "30d"."""
+IDEMPOTENCY_KEY = re.compile(r"[!-~]{1,128}")
 
 
 class AsyncClient(Connection):
@@ -101,6 +104,9 @@ class AsyncClient(Connection):
     idempotency key in every attempt, so it takes effect only once. If several nodes are known, a change is retried for
     up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a request waits as long as
     they ask, and is repeated for up to ten minutes.
+
+    You can use one client in several event loops, also in several threads. It keeps separate connections for each loop,
+    and closes them when `asyncio.run` ends that loop.
 
     `run`, `start_run`, `wait` and `diff` learn the other nodes automatically. For other methods to fail over, pass a
     list of URLs, or call `get_cluster` once.
@@ -152,12 +158,24 @@ class AsyncClient(Connection):
     # ---- running tasks
 
     async def submit(
-        self, task: TaskInput, *, durability: int | None = None, force: bool = False, yes: bool = False
+        self,
+        task: TaskInput,
+        *,
+        key: str | None = None,
+        delay: Duration | timedelta | None = None,
+        durability: int | None = None,
+        force: bool = False,
+        yes: bool = False,
     ) -> list[Task]:
         """Submit a task without waiting for it, as `collect submit` does. Submitting a named task again runs it again.
 
         Args:
             task: The content of a task file as a dict or a `TaskFile`, or the path of such a file.
+            key: An idempotency key of 1 to 128 visible ASCII characters, such as `"invoice-17"`. Repeating the call
+                with the same key creates nothing new, and returns the same tasks. If a file has several tasks, the
+                second one gets the key `KEY#2`, and so on.
+            delay: Start the task after this time, such as `"10m"`, a number of seconds or a `timedelta`. The task must
+                have no `schedule`. A repeat with the same `key` keeps the start time of the first call.
             durability: The number of disks that must hold a task before the node answers, which is 1 or 2.
             force: Collect everything again, including ranges that were already collected.
             yes: Accept that the call destroys data, such as rows that only the copy still has.
@@ -167,17 +185,20 @@ class AsyncClient(Connection):
             `sinks`.
 
         Raises:
-            InvalidInput: The file cannot be read or parsed.
-            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error.
+            InvalidInput: The file cannot be read or parsed, or the key is invalid.
+            ProblemError: With status 422, if the task is invalid. `problem.errors` lists every error. With status 409,
+                if the key was used for another task or another delay.
             Unconfirmed: The call would destroy data, and `yes` is false. Nothing was changed.
 
         """
+        specs = load_tasks(task)
+        query: Query = {"delay": _format_delay(delay), "durability": durability, "force": force, "yes": yes}
         tasks: list[Task] = []
-        for spec in load_tasks(task):
+        for spec, own_key in zip(specs, _derive_keys(key, len(specs)), strict=True):
             if "sinks" in spec:
-                tasks += await self.submit_with_sinks(spec, durability=durability, force=force, yes=yes)
+                tasks += await self.request("POST", "/v1/tasks", list[Task], json=spec, query=query, key=own_key)
             else:
-                tasks.append(await self.submit_task(spec, durability=durability, force=force, yes=yes))
+                tasks.append(await self.request("POST", "/v1/tasks", Task, json=spec, query=query, key=own_key))
         return tasks
 
     async def apply(self, task: TaskInput, *, reload: bool = False, yes: bool = False) -> list[Task]:
@@ -2689,6 +2710,28 @@ class AsyncClient(Connection):
 
     async def _get(self, shape: type[T], *segments: str, **query: QueryValue) -> T:
         return await self._change("GET", shape, *segments, query=query)
+
+
+def _derive_keys(key: str | None, count: int) -> list[str]:
+    """Return an idempotency key for each of `count` tasks, which is random without `key`. Raises InvalidInput."""
+    if key is None:
+        key = uuid.uuid4().hex
+    keys = [key, *(f"{key}#{number}" for number in range(2, count + 1))]
+    for each in keys:
+        _check_key(each)
+    return keys
+
+
+def _check_key(key: object) -> None:
+    if not isinstance(key, str) or not IDEMPOTENCY_KEY.fullmatch(key):
+        raise InvalidInput(f"key: {key!r} is not valid; use a string of 1 to 128 ASCII characters without spaces")
+
+
+def _format_delay(delay: Duration | timedelta | None) -> str | None:
+    """Format the parameter `delay`. The node computes the start time, so that a repeat is the same request."""
+    if isinstance(delay, timedelta):
+        return str(delay.total_seconds())
+    return None if delay is None else str(delay)
 
 
 def _list_strings(values: Iterable[str]) -> list[str]:

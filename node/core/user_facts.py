@@ -52,7 +52,14 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks of one submit that are stored together, in one slot. `ids` holds the ids of these tasks."""
+    """The tasks of one submit that are stored together, in one slot.
+
+    Attributes:
+        ids: The ids of these tasks.
+        content: A hash of the specs as the client has sent them, which reveals a key that is reused with other specs.
+        is_delayed: The node has computed the `schedule` of the specs from a delay, so a repeat has a later one.
+
+    """
 
     slot: int
     id: str = msgspec.field(name="batch")
@@ -60,6 +67,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     specs: list[bytes]
     content: str
     name: str | None = None
+    is_delayed: bool = False
 
 
 def split_submit(
@@ -75,9 +83,14 @@ def split_submit(
         slot = make_slot(region, digest_to_slot(digest, slots))
         submission_id = derive_submission_id(digest)
         ids = format_task_ids(slot, submission_id, range(len(part)))
-        content = hashlib.blake2b(b"\n".join(part), digest_size=12).hexdigest()
+        content = hash_specs(part)
         submissions.append(Submission(slot=slot, id=submission_id, ids=ids, specs=part, content=content, name=name))
     return submissions
+
+
+def hash_specs(specs: Sequence[bytes]) -> str:
+    """Compute the `content` of a submission with these canonical specs."""
+    return hashlib.blake2b(b"\n".join(specs), digest_size=12).hexdigest()
 
 
 def build_submit_facts(

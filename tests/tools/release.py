@@ -297,6 +297,19 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
         await run_collect(a, line)
 
 
+async def test_upgrade_with_delayed_tasks(pair: Mesh, programs: tuple[Path, Path]) -> None:
+    """A node of the previous release stores a delayed task, recognises its repeat, and knows when to start it."""
+    a, b = pair.nodes
+    await replace_program(pair, a, programs[1])
+    async with a.open_client() as newer, b.open_client() as older:
+        for number in range(8):  # so that each node is the first replica of some
+            [task] = await newer.submit(PLAIN_TASK, key=f"later-{number}", delay="1d", durability=2)
+            [repeated] = await newer.submit(PLAIN_TASK, key=f"later-{number}", delay="1d")
+            stored = await older.get_task(task.id)
+            assert (repeated.id, repeated.spec) == (task.id, task.spec)
+            assert (stored.state, stored.next_run_at) == ("pending", task.spec["schedule"])
+
+
 async def test_upgrade_with_batches_of_functions(
     tmp_path: Path, pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str
 ) -> None:

@@ -4,6 +4,7 @@ submit        creates tasks
 bulk_routes   creates many tasks from one request
 bulk_sinks    advises against many tasks for a sink that shares no commits
 group_commit  stores single submits that arrive together as one submission
+delays        turns the `delay` of a submit into a start time
 dependencies  reads the tasks that `after` names, and refuses cycles
 losses        decides what a change would destroy
 takeover      lets a new task continue a `collect copy`

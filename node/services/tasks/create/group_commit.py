@@ -38,6 +38,7 @@ class SubmitTerms(NamedTuple):
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
     who: str = ""
+    delay_ms: int | None = None
 
 
 class StoredTasks(msgspec.Struct):

@@ -32,6 +32,7 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.batches.after_batch import TaskBatchWatcher
 from node.services.tasks.batches.pauses import PausedTaskBatches
+from node.services.tasks.create.delays import DelayMs, mark_as_delayed, refuse_during_upgrade, set_start_time
 from node.services.tasks.create.dependencies import UpstreamReader
 from node.services.tasks.create.group_commit import (
     GroupCommitter,
@@ -184,6 +185,7 @@ class TaskSubmits:
         self,
         request: web.Request,
         caller: Caller,
+        delay_ms: DelayMs,
         *,
         key: GivenKey = None,
         durability: Durability = None,
@@ -197,9 +199,11 @@ class TaskSubmits:
         """
         body = await read_body(request)
         self._host.health.throttle.admit_submit()
-        specs, has_sinks = await self._check_submit_body(request, body, caller.tenant)
+        specs, has_sinks = await self._check_submit_body(request, body, caller.tenant, delay_ms)
+        if delay_ms is not None and specs[0].name is not None:
+            refuse_during_upgrade(specs[0].name, self._host.health.outdated_nodes)
         submitted = await self.submit_tasks(
-            specs, key=key, durability=durability, force=force, confirmed=confirmed, who=caller.name
+            specs, key=key, durability=durability, force=force, confirmed=confirmed, who=caller.name, delay_ms=delay_ms
         )
         for task, checked in zip(submitted.tasks, specs, strict=False):
             task.warnings += await self.addresses.fetch_warnings(checked.spec)
@@ -274,20 +278,23 @@ class TaskSubmits:
         return spec
 
     async def _check_submit_body(
-        self, request: web.Request, body: bytes, own_tenant: str | None
+        self, request: web.Request, body: bytes, own_tenant: str | None, delay_ms: int | None
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker = self.build_checker(own_tenant)
         shapes = ShapeChecker(checker, self._shapes)
-        is_json = request.content_type != TOML
-        if is_json and (checked := shapes.check_by_shape(body)):
+        # Shapes are found by the JSON text of the body, which lacks the start time of a delayed task.
+        uses_shapes = request.content_type != TOML and delay_ms is None
+        if uses_shapes and (checked := shapes.check_by_shape(body)):
             return [checked], False
 
         task_file = decode_task(request, body)
+        if delay_ms is not None:
+            set_start_time(task_file, delay_ms)
         async with self._forward_or_refuse(request, body):
             specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
         has_sinks = "sinks" in task_file
-        if is_json and not has_sinks:
+        if uses_shapes and not has_sinks:
             shapes.add_shape(body, specs[0])
         return specs, has_sinks
 
@@ -339,14 +346,16 @@ class TaskSubmits:
         batch: str = "",
         message_id: str = "",
         who: str = "",
+        delay_ms: int | None = None,
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none. `batch`: for specs that name none.
         All specs must have the same `batch` and `after_batch`. `message_id`, `who`: see `SubmitPart`.
+        `delay_ms`: the delay from which the `schedule` of the specs was computed.
         """
         create_tasks = functools.partial(
             self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch,
-            message_id=message_id, who=who,
+            message_id=message_id, who=who, delay_ms=delay_ms,
         )  # fmt: skip
         if not specs[0].spec.after:
             return await create_tasks()
@@ -367,6 +376,7 @@ class TaskSubmits:
         batch: str,
         message_id: str,
         who: str,
+        delay_ms: int | None,
     ) -> Submitted:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
@@ -384,7 +394,7 @@ class TaskSubmits:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(
             specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed,
-            batch=specs[0].spec.batch or batch, message_id=message_id, awaited=awaited,
+            batch=specs[0].spec.batch or batch, message_id=message_id, awaited=awaited, delay_ms=delay_ms,
             who=who if specs[0].name else "",  # other tasks of several senders are stored as one group
         )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
@@ -438,7 +448,7 @@ class TaskSubmits:
     def _place_groups(
         self, terms: SubmitTerms, key: str, specs: list[bytes], name: str | None = None
     ) -> list[Submission]:
-        return user_facts.split_submit(
+        groups = user_facts.split_submit(
             specs,
             tenant=terms.tenant,
             key=key,
@@ -446,6 +456,9 @@ class TaskSubmits:
             name=name,
             slots=self._host.core.config.slots,
         )
+        if terms.delay_ms is None:
+            return groups
+        return [mark_as_delayed(group, terms.delay_ms) for group in groups]
 
     async def _write_groups(
         self, terms: SubmitTerms, key: str, groups: list[Submission], *, reserved: int, each: bool = False
@@ -681,6 +694,12 @@ class TaskCreator:
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current
         submitted = decode_spec(submission.specs[0])
+        if repeated and submission.is_delayed:
+            # The hash of a request is stored only if it has created the task, and not if it has restored it.
+            if entry.key == key and entry.content != submission.content:
+                raise _build_key_reused_error()
+            submitted = msgspec.structs.replace(submitted, schedule=spec.schedule)
+
         deleted = reader.desired.deleted
         if not deleted and strip_range(spec) != strip_range(submitted):
             raise _build_other_spec_error(submission, spec, submitted)
