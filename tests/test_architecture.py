@@ -62,6 +62,7 @@ UPWARD_IMPORTS = {
 LAYERS = {
     "collect_node": (
         "collect_node", "aiohttp", "msgspec", "yarl", "pyarrow", "yaml", "uvloop",
+        "pytest",  # for the fixture in collect_node.client.testing, which only pytest imports
         "typing_extensions",  # for mypy
     ),
     "gossip": ("gossip", "msgspec"),

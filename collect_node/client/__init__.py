@@ -19,6 +19,7 @@ connection   sends a request, and fails over to the next node if one does not an
 sessions     keeps the HTTP connections of each event loop
 sse          encodes and decodes server-sent events
 tokens       finds the API token of a node that runs on this host
+testing      a pytest fixture that starts a temporary node
 
 pandas, Polars and NumPy are never imported: if the data is one of their objects, the caller has imported them already.
 Rows need no pyarrow either, so they also work with the small package. `plugins.caller` is the other end.

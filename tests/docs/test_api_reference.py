@@ -19,7 +19,7 @@ import msgspec
 import pyarrow.parquet as pq
 import pytest
 
-import collect_node
+import collect_node.client.testing
 from collect_node import AsyncClient, Client, copy, plugin, read
 from collect_node.plugin import table_suite, testing
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_sink, check_source, check_transform
@@ -70,7 +70,7 @@ def list_items(entry: Any, kind: str) -> list[Any]:
 
 
 def test_the_reference_has_exactly_the_exported_names() -> None:
-    modules = (collect_node, plugin, testing, table_suite)
+    modules = (collect_node, collect_node.client.testing, plugin, testing, table_suite)
     exported = [f"{module.__name__}.{name}" for module in modules for name in module.__all__]
     assert sorted(path for path in ENTRIES if not path.startswith("collect_node.schema.")) == sorted(exported)
 
