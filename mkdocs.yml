@@ -82,6 +82,7 @@ nav:
           - Files to database: guides/files-to-database.md
           - Cron, CI and containers: guides/cron-and-containers.md
           - Python and notebooks: guides/python-and-notebooks.md
+          - Use it from an application: guides/application.md
           - A source in ten lines of Python: guides/python-source.md
           - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md

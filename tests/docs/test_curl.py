@@ -5,23 +5,43 @@ import itertools
 import json
 import os
 import subprocess
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 
 from tests.docs.blocks import DOCS, read_blocks
 from tests.plugins.sample_data import read_published_jsonl
-from tests.scenarios.mesh import Mesh
+from tests.scenarios.mesh import Mesh, wait_until
 from tests.support.servers import find_program
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
 
 
+async def wait_for_printed_event(
+    command: str, env: dict[str, str], file: Path, run_task: Callable[[], Awaitable[str]]
+) -> None:
+    """Run the task until the command prints the end of a run, because curl does not say when its stream has begun."""
+    with file.open("w") as output:
+        follower = await asyncio.create_subprocess_exec("sh", "-c", f"exec {command}", env=env, stdout=output)
+
+    async def has_printed_end() -> bool:
+        await run_task()
+        return '"state":"succeeded"' in await asyncio.to_thread(file.read_text)
+
+    try:
+        await wait_until(has_printed_end, "curl prints the end of a run")
+    finally:
+        follower.terminate()
+        await follower.wait()
+
+
 async def test_a_task_is_controlled_through_any_node(tmp_path: Path) -> None:
     for program in ("curl", "jq"):
         find_program(program)
-    submit, run, wait, log, cancel, delete = read_blocks(DOCS / "curl.md", "sh curl")
+    blocks = read_blocks(DOCS / "curl.md", "sh curl")
+    submit, run, wait, log, pause, resume, retry, list_paused, follow, cancel, delete = blocks
 
     async with Mesh(tmp_path) as mesh:
         nodes = itertools.cycle(mesh.nodes)
@@ -53,7 +73,26 @@ async def test_a_task_is_controlled_through_any_node(tmp_path: Path) -> None:
         assert await request_wait(f"run={failed}") == (200, "failed")
         assert await request_wait("run=$RUN") == (200, "succeeded")
 
+        (mesh.root / "sales.csv").unlink()
+        failed = await run_shell(run + 'printf %s "$RUN"')
+        assert await request_wait(f"run={failed}") == (200, "failed")
+        (mesh.root / "sales.csv").write_text("id\n3\n4\n5\n")
+        retried = json.loads(await run_shell(retry))["started_run"]
+        assert await request_wait(f"run={retried}") == (200, "succeeded")
+        assert len(read_published_jsonl(mesh.root / "out/sales")) == 3
+
+        async def is_listed() -> bool:
+            return await run_shell(list_paused) == "sales\n"
+
+        assert not await is_listed()
+        assert json.loads(await run_shell(pause))["state"] == "paused"
+        await wait_until(is_listed, "the paused task is listed")
+        assert json.loads(await run_shell(resume))["state"] == "scheduled"
+
+        env = variables | {"NODE": next(nodes).url}
+        await wait_for_printed_event(follow, env, tmp_path / "events", lambda: run_shell(run + wait))
+
         assert json.loads(await run_shell(cancel))["state"] == "cancelled"
         await run_shell(delete)
         assert await request_wait("timeout=0") == (404, None)
-        assert len(read_published_jsonl(mesh.root / "out/sales")) == 2
+        assert len(read_published_jsonl(mesh.root / "out/sales")) == 3

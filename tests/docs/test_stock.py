@@ -22,6 +22,7 @@ BLOCKS = {
     ("client.md", "python"): 2,  # test_client.py
     ("connections.md", "sh connections"): 6,  # test_connections.py
     ("connections.md", "toml connections"): 1,  # test_connections.py
+    ("application.md", "python"): 5,  # test_application.py
     ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
@@ -33,7 +34,7 @@ BLOCKS = {
     ("many-urls.md", "sh list"): 2,  # test_many_urls.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("http.md", "toml graphql"): 1,  # tests/plugins/http/test_django.py
-    ("curl.md", "sh curl"): 6,  # test_curl.py
+    ("curl.md", "sh curl"): 11,  # test_curl.py
     ("orchestration.md", "toml steps"): 1,  # tests/integration/test_orchestration.py
     ("orchestration.md", "toml chain"): 2,  # tests/integration/test_orchestration.py
     ("parquet.md", "sql"): 1,  # test_readers.py
