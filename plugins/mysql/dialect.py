@@ -10,7 +10,6 @@ import asyncio
 import base64
 import contextlib
 import hashlib
-import logging
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping, Sequence
@@ -128,8 +127,6 @@ sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', '')
 """Settings of a session that reads. By default the server sorts by the first 1024 bytes of a value only, and refuses to
 compare a column with a zero date that the column holds.
 """
-
-logging.getLogger("asyncmy").setLevel(logging.ERROR)  # it logs each warning of the server
 
 _without_tls: set[tuple[object, ...]] = set()
 """Servers that cannot encrypt, as far as this process knows. Asking costs a connection."""

@@ -23,6 +23,9 @@ class _Connection(asyncmy.Connection):
         packet: Awaitable[Any] = super().read_packet(packet_type)  # type: ignore[no-untyped-call]  # Cython
         return _limit_column_length(packet) if packet_type is FieldDescriptorPacket else packet
 
+    async def show_warnings(self) -> None:
+        """Spare a round trip after each statement with a warning, which includes every upsert in MySQL 8."""
+
     def _set_keep_alive(self: Any) -> None:
         if not self._transport.is_closing():
             super()._set_keep_alive()  # type: ignore[misc]  # the stubs lack it

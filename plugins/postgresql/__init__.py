@@ -6,7 +6,7 @@
     descriptions reads the columns and indexes of the tables that are copied
     types        maps PostgreSQL's types to ours, and back
     definitions  reads the columns, views, indexes and constraints of all tables at once
-    values       decodes values; wire: reads type modifiers
+    values       decodes values; wire: reads type modifiers, and the rows of scripts
     pages, copy  read and write rows through COPY
     scratch      creates the tables that last for one transaction
     survey       lists the tables of all schemas

@@ -10,7 +10,8 @@
     catalog      builds the definitions of a database from its catalogue, for the report of a copy
     state_place  decides in which schema the sink keeps its state tables
     database     the interface that source and sink use: a connection with its catalogue, reader, editor and writer
-    server       deadlines and keepalive for the connections to servers
+    server       deadlines, keepalive and the queue of statements for the connections to servers
+    pipelining   lets several reads share a round trip
     declarations looks up a declaration, such as `numeric(10,2)`, in the type table of a dialect
     tokens       splits the SQL of MySQL and SQLite into tokens, for the binary log and for migrations
     parameters   binds values to the placeholders in a user's query

@@ -24,6 +24,7 @@ bookmark and scope.
     table_runs      merges the rows of the small tasks that share a table
     contents        describes what many tables hold
     table_states    reads and writes the state of many tables or tasks at once
+    short_receipts  stores only what the receipt of a task does not share with the table's first one
     mirror          commits all tables of a change stream together
     alterations     renames a mirror and its columns, and drops columns
     net_changes     reduces the changes of a table to the last one for each key, and writes them

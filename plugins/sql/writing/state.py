@@ -12,7 +12,8 @@ So records and position are stored in one transaction, and each record exactly o
                          until they are published; "": the run writes into the user's table itself
     _collect_counts      (task, target, name): how many rows a table must at least have; see `verify`
     _collect_identities  (task, target): the identity of the task, which tells it from others with the same name; or
-                         the whole state of a small task; or the receipts of a submission; see `table_states`
+                         the whole state of a small task; or the receipts of a submission; or the first receipt of a
+                         table; see `table_states`
 
 The steps of a large run store these rows one by one, and a group stores them all at once. Both get each kind of row
 from the same function, `build_*_row`.
