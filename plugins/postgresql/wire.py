@@ -128,7 +128,7 @@ def _parse_fields(description: bytes) -> list[_ResultField]:
 
 def _decode_row(body: bytes, decoders: list[Callable[[str], Any]]) -> Row:
     offset = _COUNT.size
-    values = []
+    values: list[Any] = []
     for decode in decoders:
         [length] = _LENGTH.unpack_from(body, offset)
         offset += _LENGTH.size

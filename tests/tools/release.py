@@ -447,7 +447,7 @@ async def test_upgrade_recognises_the_commits_of_single_tasks(
     numbers = itertools.count()
 
     async def submit_item() -> str:
-        source = {"plugin": "http", "url": api.build_url(f"/{next(numbers)}")}
+        source = {"plugin": "http", "url": items.build_url(f"/{next(numbers)}")}
         sink = {"plugin": "sql", "url": base.url, "table": "items", "mode": "append"}
         return (await submit_task(a, {"source": source, "sink": sink, "placement": {"nodes": [b.name]}})).id
 
@@ -475,8 +475,8 @@ async def test_upgrade_recognises_the_commits_of_single_tasks(
         return web.json_response({"id": int(request.path[1:])})
 
     base.run(HOLD)
-    async with serve_api() as api:
-        api.handler = answer_item
+    async with serve_api() as items:
+        items.handler = answer_item
         for program in (new, old, new):
             await lose_report(program)
         if (await fetch_cluster(a)).nodes[0].version == PREVIOUS_VERSION and find_previous_release():

@@ -13,7 +13,7 @@ from collect_node import AsyncClient
 from tests.bench.small_tasks.lab import SETTLE_SECONDS, Lab, Sink
 from tests.bench.small_tasks.meters import LOAD_TIMEOUT, read_cpu_seconds
 from tests.scenarios.mesh import Mesh
-from tests.support.relay import Relay
+from tests.support.relay import CountingRelay
 
 T = TypeVar("T")
 
@@ -108,7 +108,7 @@ async def measure_paced_tasks(lab: Lab, sink: Sink) -> PacedCost:
     count = lab.scale_count(TASKS)
     rare_count = lab.scale_count(RARE_TASKS)
     async with (
-        Relay(sink.url) as relay,
+        CountingRelay(sink.url) as relay,
         lab.run_mesh(1, Sink(sink.system, relay.url)) as mesh,
         AsyncClient(mesh.nodes[0].url, timeout=LOAD_TIMEOUT) as client,
     ):

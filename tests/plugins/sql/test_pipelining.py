@@ -17,7 +17,7 @@ from plugins.sql.database import PLACEHOLDER, Database, Row
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase, Session, connect_session, shared
 from tests.support.group_commits import count_stored, create_worker
-from tests.support.relay import Relay
+from tests.support.relay import CountingRelay
 
 __all__ = ["shared"]
 
@@ -31,7 +31,7 @@ class Server(NamedTuple):
 
     name: str
     base: ScratchDatabase
-    relay: Relay
+    relay: CountingRelay
 
 
 @pytest.fixture(params=["postgresql", "pgbouncer", "mariadb", "mysql8"])
@@ -44,7 +44,7 @@ def server_urls(request: pytest.FixtureRequest) -> tuple[str, ScratchDatabase, s
 @pytest.fixture
 async def server(server_urls: tuple[str, ScratchDatabase, str]) -> AsyncIterator[Server]:
     name, base, url = server_urls
-    async with Relay(url) as relay:
+    async with CountingRelay(url) as relay:
         yield Server(name, base, relay)
 
 

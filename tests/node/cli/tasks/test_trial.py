@@ -2,7 +2,7 @@
 
 import json
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -102,7 +102,8 @@ class PasswordLeakingSource(StarterSource):
 class LoopbackSource(RecordSource[PluginOptions]):
     """Only its code knows the host to which it connects."""
 
-    async def read_records(self) -> AsyncIterator[Record]:
+    async def read_records(self) -> AsyncGenerator[Record, None]:
+        assert self.context.network is not None
         for address in await self.context.network.check_host("127.0.0.1", 11211):
             yield {"address": address}
 
