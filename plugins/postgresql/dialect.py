@@ -342,6 +342,16 @@ class Postgresql(ServerDatabase):
             if statement.is_read:
                 statement.rows = result.decode_rows()
 
+    async def parse_statement(self, statement: str) -> None:
+        """Let the server parse a statement without running it, which locks its tables until the transaction ends."""
+        if self._is_gathering:
+            name = f"collect_{secrets.token_hex(8)}"  # a cancelled script may leave it in the session
+            await self.defer(f"PREPARE {name} AS {statement}")
+            await self.defer(f"DEALLOCATE {name}")
+        else:  # the error of a deferred statement could not be undone with a savepoint
+            async with self.ensure_transaction():
+                await self.connection.prepare(statement, name="")
+
     def record_messages(self) -> contextlib.AbstractContextManager[bytearray]:
         """Yield the bytes that the server sends during the block; see `wire`."""
         return record_messages(self.connection._transport, self.connection._protocol)  # noqa: SLF001
@@ -665,9 +675,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         existing = [name for (name,) in await self._db.fetch_rows(_EXISTING_TABLES, quoted_names)]
         if existing:
             listed = ", ".join(f"{name} AS t{number}" for number, name in enumerate(existing))
-            statement = f"collect_lock_{secrets.token_hex(8)}"  # a cancelled script may leave it in the session
-            await self._db.defer(f"PREPARE {statement} AS SELECT FROM {listed}")
-            await self._db.defer(f"DEALLOCATE {statement}")
+            await self._db.parse_statement(f"SELECT FROM {listed}")
         return existing
 
     def _build_table_schema(self, schema: str | None, name: str, table: StoredTable) -> TableSchema:
