@@ -57,6 +57,8 @@ STATE_SCHEMA = "_collect"
 STATE_MARKER = "_collect_targets"
 """The state table whose place decides that of the others."""
 _ASSIGNMENT = re.compile(r"""(?:^|[;,]|\b(?:begin|then|else|set|loop))\s*new\.["`]?(\w+)["`]?\s*:?=""", re.MULTILINE)
+_SKIP = re.compile(r"\breturn\s+null\b|\braise\s*\(\s*ignore\b", re.IGNORECASE)
+_INSERT = re.compile(r"\binsert\s+into\b", re.IGNORECASE)
 
 A = TypeVar("A")
 B = TypeVar("B")
@@ -255,6 +257,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     database computes the value, and refuses any other. `frozen`: an UPDATE cannot set it. `unique_indexes`: how many
     unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may change
     or refuse a new row. `assigned`: the code of such a trigger appears to set it; these names are in lower case.
+    `skips_rows`: such a trigger appears to drop rows without an error.
     `local_clocks`: it has no time zone, and its default is the time in the zone of the session.
     `has_hidden_defaults`: other columns may get a default too, from a domain or from the table behind a view.
     """
@@ -266,6 +269,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     local_clocks: frozenset[str] = frozenset()
     unique_indexes: int = 0
     has_triggers: bool = False
+    skips_rows: bool = False
     has_hidden_defaults: bool = False
     assigned: frozenset[str] = frozenset()
 
@@ -285,6 +289,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
             local_clocks=frozenset(row[0] for row in rows if any(row[len(fields) + 1 :])),
             unique_indexes=unique_indexes,
             has_triggers=bool(triggers),
+            skips_rows=any(may_skip_rows(code or "") for (code,) in triggers),
             has_hidden_defaults=has_hidden_defaults,
             assigned=frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers))),
         )
@@ -293,6 +298,14 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
 def find_assigned_columns(code: str) -> set[str]:
     """Find the columns of the new row that the code of a trigger appears to set. The names are in lower case."""
     return set(_ASSIGNMENT.findall(code.lower()))
+
+
+def may_skip_rows(code: str) -> bool:
+    """Check whether the code of a trigger that runs before an INSERT appears to drop the row without an error.
+
+    A trigger that inserts the row into a child table also returns NULL, but the row is not lost.
+    """
+    return bool(_SKIP.search(code)) and not _INSERT.search(code)
 
 
 class TableSequence(NamedTuple):

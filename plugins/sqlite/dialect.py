@@ -419,8 +419,9 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
             (column, not_null, default is not None or (key and has_rowid_key), hidden > 1, False)
             for _, column, _, not_null, default, key, hidden in columns
         ]
-        triggers = [("",) for _ in await self.read_triggers(schema, name)]  # their code cannot change the new row
-        return WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
+        triggers = [(code,) for _, code in await self.read_triggers(schema, name)]
+        rules = WriteRules.from_rows(rows, sum(index[2] for index in indexes) + has_rowid_key, triggers)
+        return msgspec.structs.replace(rules, assigned=frozenset())  # their code cannot change the new row
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:
         statement = _PLAIN_TABLES.format(", ".join(PLACEHOLDER * len(names)))

@@ -88,6 +88,15 @@ async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableM
     return stored != staged
 
 
+async def warn_of_skipped_rows(schemas: SchemaManager, name: str) -> None:
+    """Warn if a trigger appears to drop new rows. It is for writes that cannot be compared afterwards."""
+    if (await schemas.read_write_rules(name)).skips_rows:
+        schemas.context.warn(
+            f"a trigger of table {name} may skip new rows, which then count as written although they are not stored; "
+            "to get them as dead letters, let the trigger raise an error"
+        )
+
+
 async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, fields: Collection[str]) -> None:
     """Warn if a trigger appears to set one of these columns. It is for writes that cannot be compared afterwards."""
     for trigger, code in await db.catalog.read_triggers(schemas.schema, name):

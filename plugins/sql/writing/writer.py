@@ -56,7 +56,7 @@ from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, build_table_row
 from plugins.sql.writing.swap import plan_swap
-from plugins.sql.writing.triggers import warn_of_assignments
+from plugins.sql.writing.triggers import warn_of_assignments, warn_of_skipped_rows
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -572,8 +572,10 @@ class ShardWriter(SinkPart):
         names = await self._claim_fields(name, batch, extra)
         # The publish of a staged replacement compares the rows afterwards instead; see `triggers`.
         is_compared_later = self.replaces and self.staged
-        if known and not is_compared_later and any(field.native for field in batch.schema.fields):
-            await self._check_triggers(name, names)
+        if known and not is_compared_later:
+            await warn_of_skipped_rows(self.schemas, name)
+            if any(field.native for field in batch.schema.fields):
+                await self._check_triggers(name, names)
 
         key = self._choose_key(batch, names)
         # A table that scopes share never gets another key, even if one of them starts over.

@@ -111,6 +111,32 @@ async def test_a_row_that_a_trigger_refuses_becomes_a_dead_letter(db: Warehouse,
     assert db.execute_script("SELECT id FROM t") == db.execute_script("SELECT * FROM audit") == [(1,), (3,), (4,), (5,)]
 
 
+@pytest.mark.parametrize("mode", ["upsert", "append"])
+@pytest.mark.parametrize(
+    ("server", "code", "stored"),
+    [
+        ("postgresql", "IF NEW.id = 2 THEN RETURN NULL;END IF", [1, 3]),
+        ("postgresql", "INSERT INTO child VALUES (NEW.id);RETURN NULL", [1, 2, 3]),
+        ("sqlite", "SELECT RAISE(IGNORE) WHERE NEW.id = 2", [1, 3]),
+        ("sqlite", "SELECT 1", [1, 2, 3]),
+    ],
+)
+async def test_a_trigger_that_skips_rows_is_reported(
+    request: pytest.FixtureRequest, tmp_path: Path, server: str, code: str, stored: list[int], mode: str
+) -> None:
+    db = open_warehouse(request, tmp_path, server)
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY)")
+    if server == "postgresql":
+        db.execute_script("CREATE TABLE child () INHERITS (t)")
+    create_trigger(db, code)
+
+    await db.load_batches(make_rows(1, 2, 3), **MODES[mode])
+
+    assert db.execute_script("SELECT id FROM t") == [(id_,) for id_ in stored]
+    warnings = [warning for report in db.reports for warning in report.counts.warnings]
+    assert any("may skip new rows" in warning for warning in warnings) == (2 not in stored)
+
+
 @pytest.mark.parametrize("server", SERVERS[:3])
 @pytest.mark.parametrize("mode", MODES)
 async def test_a_trigger_may_correct_a_row(
