@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from rich.cells import cell_len
 from rich.console import Console
 
+from node.mesh.membership.hints import ALONE_HINT
 from tests.tui.recordings import FETCHED_AT, load_recording, multiply_nodes
 from tui.draw.frame import Frame, draw_frame
 from tui.draw.scene import Scene
@@ -152,6 +153,16 @@ def test_an_unreachable_region_is_unknown_and_not_zero() -> None:
 def test_a_large_mesh_lists_its_unusual_nodes_first() -> None:
     for size in ((60, 16), (120, 36)):
         assert re.search(r"oslo dead", read_screen(STATES["100 nodes"], size))
+
+
+def test_a_node_that_is_alone_shows_how_to_join_also_on_a_small_screen() -> None:
+    snapshot = STATES["busy"]
+    assert snapshot.cluster is not None
+    mesh = replace(snapshot.cluster, hints=[ALONE_HINT], problems=[])
+    alone = replace(mesh, nodes=mesh.nodes[:1])
+
+    assert "--seed" in read_screen(replace(snapshot, cluster=alone, batches=()), (80, 24))
+    assert "--seed" not in read_screen(replace(snapshot, cluster=mesh, batches=()), (80, 24))
 
 
 def test_old_data_is_grey_and_says_so() -> None:

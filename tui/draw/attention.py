@@ -140,6 +140,16 @@ def draw_worst_problem(scene: Scene, width: int) -> Lines:
     return [fit_text(Text.assemble(" ", line), width) for line in lines]
 
 
+def draw_joining_hints(scene: Scene, width: int) -> Lines:
+    """Draw the hints without a frame while the mesh has a single node, because they say how to join the others."""
+    if len(scene.cluster.nodes) > 1:
+        return []
+
+    hints = [problem for problem in scene.problems if problem.tone == "quiet"]
+    lines = [line for hint in hints for line in draw_problem(scene, hint, width - 2, detail_lines=1)]
+    return [fit_text(Text.assemble(" ", line), width) for line in lines]
+
+
 def draw_events(scene: Scene, area: Area, cursor: int | None = None) -> Lines:
     """Draw the sum of the successes, and below it the other events, the newest first. The selected one is wrapped."""
     log = scene.snapshot.events

@@ -7,7 +7,7 @@ graphs, and last the healthy nodes. The tables drop their columns by themselves.
 from rich.text import Text
 
 from tui.draw import mesh
-from tui.draw.attention import draw_events, draw_problems, draw_worst_problem
+from tui.draw.attention import draw_events, draw_joining_hints, draw_problems, draw_worst_problem
 from tui.draw.details import draw_page_table
 from tui.draw.graphs import draw_row_graph, draw_task_graph
 from tui.draw.scene import Scene
@@ -88,6 +88,7 @@ def _draw_compact(scene: Scene, area: Area, *, has_graphs: bool) -> Lines:
 
     lines: list[Text] = draw_worst_problem(scene, area.width)
     if has_graphs:
+        lines = lines or draw_joining_hints(scene, area.width)
         height = max(5, min(10, area.height // 4))
         left, right = (Area(width, height, is_boxed=False) for width in divide_evenly(area.width, 2))
         lines += place_side_by_side(draw_row_graph(scene, left), draw_task_graph(scene, right))
