@@ -50,13 +50,20 @@ class VoterMesh:
         deadline = self.now + seconds
         while not all(self._has_voters(node, voters) for node in self.nodes.values()):
             assert self.now < deadline
-            self.now += STEP
-            for name, node in self.nodes.items():
-                if self.now >= self.news_at.get(name, deadline + 1):
-                    del self.news_at[name]
-                    node.update_members(self.members, self.now)
-                node.tick(self.now)
-            self._deliver_messages()
+            self._take_step()
+
+    def run_for(self, seconds: float) -> None:
+        for _ in range(round(seconds / STEP)):
+            self._take_step()
+
+    def _take_step(self) -> None:
+        self.now += STEP
+        for name, node in self.nodes.items():
+            if name in self.news_at and self.now >= self.news_at[name]:
+                del self.news_at[name]
+                node.update_members(self.members, self.now)
+            node.tick(self.now)
+        self._deliver_messages()
 
     def _has_voters(self, node: QuorumLeases, voters: list[NodeId]) -> bool:
         return not node.electorates.needs_confirmation and node.electorates.members == set(voters)

@@ -238,15 +238,27 @@ class Electorates:
             status_hash = hash_statuses(self.forgotten, self.resignations.statuses)
             self._last_hashed = (set(self.forgotten), self.resignations.statuses, status_hash)
         if status_hash not in self._known_statuses:
-            self._known_statuses.remember(status_hash, (sorted(self.forgotten), {}))
+            own_status = self._select_own_status(self.resignations.statuses)
+            self._known_statuses.remember(status_hash, (sorted(self.forgotten), own_status))
         return status_hash
+
+    def _select_own_status(self, statuses: VoterStatuses) -> VoterStatuses:
+        """Return the only entry that is needed after a merge: it tells whether a peer knows that this node resigns."""
+        return {self.me: statuses[self.me]} if self.me in statuses else {}
+
+    def is_own_resignation_known(self, view: PeerView) -> bool:
+        """Check whether the peer that has sent this view knows that this node has offered its vote."""
+        boot, _ = self.resignations.statuses[self.me]
+        return view.statuses.get(self.me, ()) >= (boot, VoterStatus.RESIGNING)
 
     def read_lists(self, maps: list[ElectorateList], forgotten: list[str], statuses: VoterStatuses) -> PeerView:
         """Build a `PeerView` from the full lists that a peer has sent. The caller must merge it.
 
         Their hashes are remembered, so that `find_view` can resolve later messages that carry only hashes.
         """
-        self._known_statuses.remember(hash_statuses(forgotten, statuses), (forgotten, {}))
+        self._known_statuses.remember(
+            hash_statuses(forgotten, statuses), (forgotten, self._select_own_status(statuses))
+        )
         return PeerView(list(map(self.build_electorate, maps)), forgotten, statuses)
 
     def find_view(self, versions: list[bytes], status_hash: bytes) -> PeerView | None:
@@ -266,7 +278,9 @@ class Electorates:
         leaving = self.resignations.resigning - self.newest_members
         if resigned := {str(node): (statuses[node][0], VoterStatus.RESIGNED) for node in leaving}:
             status_hash = hash_statuses(self.forgotten, statuses | resigned)
-            self._known_statuses.remember(status_hash, (sorted(self.forgotten), resigned))
+            self._known_statuses.remember(
+                status_hash, (sorted(self.forgotten), self._select_own_status(statuses) | resigned)
+            )
 
     # ---- a new electorate
 

@@ -581,7 +581,7 @@ class QuorumLeases:
         if view is None:
             self._pacer.on_unknown_hash(sender)
         else:
-            self._handle_answer(sender, message, view.electorates)
+            self._handle_answer(sender, message, view)
 
         # A node that has no electorate yet needs no lists. It will ask for them itself.
         if isinstance(message, messages.ElectorateDigest) and versions:
@@ -608,10 +608,10 @@ class QuorumLeases:
             answer = msgspec.structs.replace(answer, promises=self.voter.export_promises(self.now))
         self._replies.append(Send(sender, answer))
 
-    def _handle_answer(self, sender: NodeId, message: SyncMessage, electorates: list[Electorate]) -> None:
+    def _handle_answer(self, sender: NodeId, message: SyncMessage, view: PeerView) -> None:
         """Adopt the promises in a member's answer, and record it as a confirmation of the newest electorate.
 
-        An answer with a grant that contradicts one of this node's is ignored the first time. `electorates` are the
+        An answer with a grant that contradicts one of this node's is ignored the first time. `view` has the
         electorates in force at the sender.
         """
         if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
@@ -619,14 +619,20 @@ class QuorumLeases:
             return
         self._asked_again.discard(sender)
         self.voter.merge_promises(message.promises, self.now)
-        self.electorates.record_confirmation(sender, electorates, message.number, settled=message.settled)
+        self.electorates.record_confirmation(sender, view.electorates, message.number, settled=message.settled)
         self._settle_electorates()
 
+        if not (self._is_stopping and self.electorates.settled and message.settled):
+            return
+        # The news that a node has left overtakes the gossip of its resignation. A member that never hears of the
+        # resignation waits for that node's confirmation in every later change of voters.
+        if not self.electorates.is_own_resignation_known(view):
+            return
+
         # A stopping node gives up its grants once all members use only an electorate in which it does not vote.
-        if self._is_stopping and self.electorates.settled and message.settled:
-            self._peer_versions[sender] = b"".join(electorate.version for electorate in electorates)
-            if self.me not in self.electorates.members and self._is_electorate_agreed():
-                self.voter.drop_grants()
+        self._peer_versions[sender] = b"".join(electorate.version for electorate in view.electorates)
+        if self.me not in self.electorates.members and self._is_electorate_agreed():
+            self.voter.drop_grants()
 
     # ---- effects
 

@@ -27,6 +27,22 @@ def test_no_node_sends_lists_to_more_than_a_few_others(change: str) -> None:
     assert max(mesh.lists.values()) <= SIZE / 4
 
 
+def test_a_stopping_node_that_keeps_its_vote_waits_until_the_others_know_that_it_stops() -> None:
+    mesh = VoterMesh(FOUNDERS[:3])
+    first = FOUNDERS[0]
+    stopping = mesh.nodes[first]
+    mesh.run_for(4.0)
+    mesh.members[first] = make_member(first, stopping=True)
+    stopping.update_members(mesh.members, mesh.now)
+
+    mesh.run_for(2.0)
+    assert stopping.is_handing_over
+
+    mesh.spread_members(0.2)
+    mesh.run_for(2.0)
+    assert not stopping.is_handing_over
+
+
 def test_a_join_completes_despite_losses() -> None:
     mesh = VoterMesh(FOUNDERS[:20], loss=0.2)
     mesh.nodes[FOUNDERS[5]].voter.merge_promises([Promise("slot/1", (7, "a", 1))], 0.0)
