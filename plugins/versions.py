@@ -2,24 +2,26 @@
 
 import functools
 from collections.abc import Iterable
-
-from packaging.version import InvalidVersion, Version
+from typing import TYPE_CHECKING
 
 from collect_node.grouping import group_pairs
 
-_OLDEST = Version("0.dev0")
+if TYPE_CHECKING:
+    from packaging.version import Version
 
 
 @functools.lru_cache(maxsize=256)
-def rank_version(text: str) -> tuple[Version, str]:
+def rank_version(text: str) -> tuple["Version", str]:
     """Return a sort key that puts newer versions last, by the rules of Python packages (PEP 440).
 
     A plugin class may state any text as its version. Such texts come before all valid versions, in alphabetical order.
     """
+    from packaging.version import InvalidVersion, Version  # a copy starts faster without it
+
     try:
         return Version(text), text
     except InvalidVersion:
-        return _OLDEST, text
+        return Version("0.dev0"), text
 
 
 def format_node_versions(nodes: Iterable[tuple[str, str]]) -> str:

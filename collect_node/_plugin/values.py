@@ -548,3 +548,12 @@ def _widen_for_numbers(current: Type, numbers: Sequence[Any]) -> Type:
         numbers = [Decimal(_to_number(number)) for number in numbers]
     needed = _infer_number_type(numbers)
     return needed if needed == types.FLOAT64 else types.widen_type(current, needed) or current
+
+
+def shorten_float32(value: float) -> float | str:
+    """Return a single-precision number with the fewest digits that identify it: 1.1, not 1.10000002."""
+    if not math.isfinite(value):
+        return str(value)
+    exact = struct.pack("f", value)
+    shorter = (float(f"{value:.{digits}g}") for digits in range(6, 9))
+    return next((short for short in shorter if struct.pack("f", short) == exact), float(f"{value:.9g}"))

@@ -24,6 +24,7 @@ from collect_node._plugin.exact_json import JsonText, from_json, to_json
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.time_zones import UTC, repeats_hours
 from collect_node._plugin.types import INTEGER_RANGES, Field, Type
+from collect_node._plugin.values import shorten_float32
 from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.mysql import types as mysql_types
@@ -61,11 +62,10 @@ from plugins.sql.database import (
     group_rows,
     split_tables,
 )
-from plugins.sql.pipelining import QueuedStatement
+from plugins.sql.pipelining import SEPARATOR, QueuedStatement
 from plugins.sql.server import (
     CLEANUP_TIMEOUT,
     CREDENTIALS_REMEDY,
-    SEPARATOR,
     STALL_TIMEOUT,
     ServerDatabase,
     detect_dead_peer,
@@ -81,7 +81,6 @@ from plugins.sql.values import (
     describe_decimal,
     format_datetime,
     serialize_values,
-    shorten_float32,
     to_base64,
     trim_fraction,
 )
@@ -545,11 +544,11 @@ class Mysql(ServerDatabase):
         if read_only:
             await self.execute("START TRANSACTION READ ONLY")
         else:
-            await self.defer("START TRANSACTION")
+            await self.queue.add("START TRANSACTION")
 
     async def _commit(self) -> None:
-        await self.defer("COMMIT")
-        await self._send_queue()
+        await self.queue.add("COMMIT")
+        await self.queue.send()
         await self._leave_transaction()
 
     async def _roll_back(self) -> None:
@@ -1326,7 +1325,7 @@ class MysqlWriter(DatabaseWriter[Mysql]):
             await self._insert_in_packets(prefix, [column[count // 2 :] for column in columns], suffix)
             return
 
-        joins_queue = self._db.is_queueing and upper_bound <= MAX_QUEUED_INSERT_BYTES
+        joins_queue = self._db.queue.is_collecting and upper_bound <= MAX_QUEUED_INSERT_BYTES
         prefers_bulk = self._db.is_mariadb and not (may_be_too_large or joins_queue)
         if prefers_bulk and await self._try_bulk_insert(prefix, columns, suffix):
             return
@@ -1342,7 +1341,7 @@ class MysqlWriter(DatabaseWriter[Mysql]):
             )
 
         if joins_queue:
-            await self._db.defer(statement)
+            await self._db.queue.add(statement)
         else:
             await self._db.execute(statement)
 

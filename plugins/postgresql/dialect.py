@@ -25,7 +25,7 @@ from collect_node._plugin.exact_json import from_json
 from collect_node._plugin.text_times import has_zone
 from collect_node._plugin.time_zones import UTC
 from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import ZERO_DATE
+from collect_node._plugin.values import ZERO_DATE, shorten_float32
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import descriptions
@@ -83,11 +83,10 @@ from plugins.sql.database import (
     build_lock_wait_error,
     split_tables,
 )
-from plugins.sql.pipelining import QueuedStatement
+from plugins.sql.pipelining import SEPARATOR, QueuedStatement
 from plugins.sql.server import (
     CLEANUP_TIMEOUT,
     CREDENTIALS_REMEDY,
-    SEPARATOR,
     STALL_TIMEOUT,
     ServerDatabase,
     detect_dead_peer,
@@ -99,7 +98,7 @@ from plugins.sql.url import (
     create_tls_context,
     strip_query_wrapper,
 )
-from plugins.sql.values import describe_decimal, encode_float, format_datetime, shorten_float32, to_base64
+from plugins.sql.values import describe_decimal, encode_float, format_datetime, to_base64
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -274,8 +273,8 @@ class Postgresql(ServerDatabase):
             return bool(await self.connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
 
     async def execute(self, statement: str, *values: Any) -> None:
-        if self.is_queueing and not values:
-            await self.defer(statement)
+        if self.queue.is_collecting and not values:
+            await self.queue.add(statement)
             return
         if isinstance(statement, StableStatement):
             await self.fetch_page(statement, values)
@@ -336,7 +335,7 @@ class Postgresql(ServerDatabase):
             await self.connection.execute(script)
             return
 
-        with self.record_messages() as messages:
+        with record_messages(self.connection) as messages:
             await self.connection.execute(script)
         for statement, result in zip(statements, split_results(messages), strict=True):
             if statement.is_read:
@@ -346,15 +345,11 @@ class Postgresql(ServerDatabase):
         """Let the server parse a statement without running it, which locks its tables until the transaction ends."""
         if self._is_gathering:
             name = f"collect_{secrets.token_hex(8)}"  # a cancelled script may leave it in the session
-            await self.defer(f"PREPARE {name} AS {statement}")
-            await self.defer(f"DEALLOCATE {name}")
+            await self.queue.add(f"PREPARE {name} AS {statement}")
+            await self.queue.add(f"DEALLOCATE {name}")
         else:  # the error of a deferred statement could not be undone with a savepoint
             async with self.ensure_transaction():
                 await self.connection.prepare(statement, name="")
-
-    def record_messages(self) -> contextlib.AbstractContextManager[bytearray]:
-        """Yield the bytes that the server sends during the block; see `wire`."""
-        return record_messages(self.connection._transport, self.connection._protocol)  # noqa: SLF001
 
     async def execute_script(self, script: str) -> bool:
         """Run a script. The server makes one transaction of several statements, and none of one, as VACUUM needs."""
@@ -420,8 +415,8 @@ class Postgresql(ServerDatabase):
         self._began_read_only = False
         self._in_transaction = True
         # A writer that has waited for a lock must see what its holder has stored, whatever the server's default is.
-        await self.defer("BEGIN ISOLATION LEVEL READ COMMITTED")
-        await self.defer(settings)
+        await self.queue.add("BEGIN ISOLATION LEVEL READ COMMITTED")
+        await self.queue.add(settings)
 
     def _choose_variables(self, lock_wait: float = 0) -> dict[str, object]:
         """Return the settings that statements need; see `session`. `lock_wait`: by default the present one."""
@@ -445,8 +440,8 @@ class Postgresql(ServerDatabase):
     async def _commit(self) -> None:
         self._in_transaction = False
         for statement in (*self.scratch.take_drop_statements(), "COMMIT"):
-            await self.defer(statement)
-        await self._send_queue()
+            await self.queue.add(statement)
+        await self.queue.send()
         await self._end_stalled_sessions()
 
     async def _roll_back(self) -> None:
@@ -708,7 +703,7 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Prepare a statement. The server refuses to prepare two, so `source` cannot hold a second one."""
         async with self._db.ensure_transaction():
-            with self._db.record_messages() as messages:
+            with record_messages(self._db.connection) as messages:
                 prepared = await self._db.connection.prepare(f"SELECT * FROM {source}", name="")
 
         attributes = prepared.get_attributes()
@@ -1050,7 +1045,9 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
 class PostgresqlWriter(DatabaseWriter[Postgresql]):
     async def mark_targets(self, targets: Sequence[str]) -> None:
         keys = ", ".join(str(_hash_target(target)) for target in targets)
-        await self._db.defer(f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key")
+        await self._db.queue.add(
+            f"SELECT pg_try_advisory_xact_lock_shared(key) FROM unnest(ARRAY[{keys}]::int8[]) AS key"
+        )
 
     async def make_constraints_immediate(self) -> None:
         await self._db.execute("SET CONSTRAINTS ALL IMMEDIATE")
@@ -1101,7 +1098,7 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
         """Upsert a few rows with a plain INSERT. That saves three round trips and the writes to the catalogue."""
-        rows = postgresql_copy.format_few_rows(columns) if on_conflict or self._db.is_queueing else ""
+        rows = postgresql_copy.format_few_rows(columns) if on_conflict or self._db.queue.is_collecting else ""
         if rows:
             into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(columns))
             await self._db.execute(f"{into} VALUES {rows} {on_conflict}")
@@ -1123,7 +1120,7 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
     async def insert_lines(
         self, schema: str | None, table: str, names: Sequence[str], rows: ExtendedLines, on_conflict: str = ""
     ) -> None:
-        values = postgresql_copy.format_few_lines(rows) if self._db.is_queueing else ""
+        values = postgresql_copy.format_few_lines(rows) if self._db.queue.is_collecting else ""
         if values:
             into = self.build_insert_prefix(self._db.quote_table(schema, table), self._db.quote_columns(names))
             await self._db.execute(f"{into} VALUES {values} {on_conflict}")

@@ -72,8 +72,10 @@ class _Recorder(asyncio.Protocol):
 
 
 @contextlib.contextmanager
-def record_messages(transport: asyncio.Transport, driver: asyncio.Protocol) -> Iterator[bytearray]:
-    """Yield the bytes that the server sends during the block. The connection must be idle at its start."""
+def record_messages(connection: Any) -> Iterator[bytearray]:
+    """Yield the bytes that the server sends during the block. asyncpg's connection must be idle at its start."""
+    transport: asyncio.Transport = connection._transport  # noqa: SLF001 -- asyncpg has no public way to them
+    driver: asyncio.Protocol = connection._protocol  # noqa: SLF001
     received = bytearray()
     transport.set_protocol(_Recorder(driver, received))
     try:

@@ -29,6 +29,7 @@ from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, qualify_name, split_name
 from plugins.sql.coercion import ValueCheck, build_fraction_check
+from plugins.sql.pipelining import StatementQueue
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -518,16 +519,10 @@ class Database(abc.ABC):
         """
         return contextlib.nullcontext()
 
-    def queue_statements(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Let the dialect send the statements of the block together, to save round trips. Needs a transaction.
-
-        A later call or the end of the block may then raise an error, after which the transaction can only roll back.
-        """
-        return contextlib.nullcontext()
-
-    def defer_statements(self) -> contextlib.AbstractContextManager[None]:
-        """Do what `queue_statements` does, but leave the statements to be sent with the next call, such as COMMIT."""
-        return contextlib.nullcontext()
+    @functools.cached_property
+    def queue(self) -> StatementQueue:
+        """The statements that wait to be sent together. It stays empty, unless the database is on a server."""
+        return StatementQueue()
 
     @overload
     async def gather(self, first: Call[A], second: Call[B], /) -> tuple[A, B]: ...

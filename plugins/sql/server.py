@@ -6,9 +6,7 @@ The server does not notice a client whose host has died or frozen, and keeps the
 transaction asks the server to end it after `STALL_TIMEOUT` seconds without a word from the client. Whoever needs these
 locks waits for `MAX_LOCK_WAIT` seconds, and then tries again.
 
-To save round trips, the statements of a transaction can wait in a queue, which is sent as one script before any other
-call. If a script fails, its error may reach another caller than the one that has queued the statement. So the error is
-raised again by every later call, until the transaction has been rolled back.
+To save round trips, the statements of a transaction can wait in a `StatementQueue`. It is sent before any other call.
 """
 
 import abc
@@ -27,7 +25,7 @@ from collect_node.platform.sockets import enable_keepalive, limit_unacknowledged
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.network.net import explain_certificate_error
 from plugins.sql.database import Call, Database, Row
-from plugins.sql.pipelining import QueuedStatement, end_turn, run_in_turns
+from plugins.sql.pipelining import QueuedStatement, StatementQueue, end_turn, run_in_turns
 from plugins.sql.pool import ConnectionPool, PooledConnection
 from plugins.sql.url import ConnectionSettings
 
@@ -49,8 +47,6 @@ MAX_UNACKNOWLEDGED_MS = 60_000
 """Keepalive probes are not sent while data waits for its acknowledgement, so this limit covers that case."""
 MAX_SCRIPT_BYTES = 1 << 20
 """The size at which the queue is sent. On a slow network, a longer script would look like a stalled transaction."""
-SEPARATOR = "; "
-"""Joins the statements of a script."""
 CREDENTIALS_REMEDY = "check the user and the password"
 
 
@@ -74,11 +70,7 @@ class ServerDatabase(Database):
         """The latest transaction was begun with READ ONLY."""
         self._pool: ConnectionPool | None = None
         self._borrowed: PooledConnection | None = None
-        self._queue: list[QueuedStatement] = []
-        self._queued_bytes = 0
-        self._script_error: CollectError | None = None
-        """The error with which a script of this transaction has failed."""
-        self._is_queueing = False
+        self.queue = StatementQueue(self._run_guarded_script, lambda: self._max_script_bytes)
         self._is_gathering = False
 
     @property
@@ -153,31 +145,6 @@ class ServerDatabase(Database):
         """Check whether the transaction has an exclusive lock on a table of the user, so that it must not pause."""
         return False
 
-    @property
-    def is_queueing(self) -> bool:
-        """Whether a block of `queue_statements` or `defer_statements` is running."""
-        return self._is_queueing
-
-    @contextlib.asynccontextmanager
-    async def queue_statements(self) -> AsyncIterator[None]:
-        with self.defer_statements():
-            yield
-        if not self._is_queueing:  # otherwise the outer block decides when they are sent
-            await self._send_queue()
-
-    @contextlib.contextmanager
-    def defer_statements(self) -> Iterator[None]:
-        was_queueing = self._is_queueing
-        self._is_queueing = True
-        try:
-            yield
-        finally:
-            self._is_queueing = was_queueing
-
-    async def defer(self, statement: str) -> None:
-        """Send one statement without parameters before the next call, in the same round trip if possible."""
-        await self._enqueue(QueuedStatement(statement))
-
     async def _run_calls(self, calls: Sequence[Call[Any]]) -> list[Any]:
         # Outside of a transaction, a statement may need one for its settings. A reader may go on after an error.
         if not self._in_transaction or self._began_read_only:
@@ -194,48 +161,27 @@ class ServerDatabase(Database):
         if not self._is_gathering:
             return await super().fetch_rows(statement, *values)
 
-        read = QueuedStatement(self._interpolate_values(statement, values), is_read=True)
-        await self._enqueue(read)
+        read = await self.queue.add(self._interpolate_values(statement, values), is_read=True)
         await end_turn()
         if read.rows is None:
-            await self._send_queue()
+            await self.queue.send()
         assert read.rows is not None
         return read.rows
-
-    async def _enqueue(self, statement: QueuedStatement) -> None:
-        size = len(statement.text.encode(errors="replace")) + len(SEPARATOR)
-        if self._queued_bytes + size > self._max_script_bytes:
-            await self._send_queue()
-        self._queue.append(statement)
-        self._queued_bytes += size
 
     @property
     def _max_script_bytes(self) -> int:
         return MAX_SCRIPT_BYTES
 
-    def _take_queue(self) -> list[QueuedStatement]:
-        statements = self._queue
-        self._queue = []
-        self._queued_bytes = 0
-        return statements
-
-    async def _send_queue(self) -> None:
-        if self._script_error is not None:
-            raise self._script_error
-        if statements := self._take_queue():
-            try:
-                async with self.guard_call():
-                    await self._run_script(statements)
-            except CollectError as error:
-                self._script_error = error
-                raise
+    async def _run_guarded_script(self, statements: Sequence[QueuedStatement]) -> None:
+        async with self.guard_call():
+            await self._run_script(statements)
 
     async def end_transaction(self, *, commit: bool) -> None:
         if not commit:
             await self._abandon_transaction()
             return
 
-        has_unsent_work = bool(self._queue) or self._script_error is not None
+        has_unsent_work = self.queue.has_unsent_work
         try:
             await self._commit()
         except BaseException:
@@ -244,11 +190,10 @@ class ServerDatabase(Database):
                     await self._abandon_transaction()
             raise
         finally:
-            self._script_error = None
+            self.queue.clear()
 
     async def _abandon_transaction(self) -> None:
-        self._take_queue()
-        self._script_error = None
+        self.queue.clear()
         await self._roll_back()
 
     @contextlib.asynccontextmanager
@@ -257,7 +202,7 @@ class ServerDatabase(Database):
 
         The queue is sent first, so that all statements run in the order in which they were given.
         """
-        await self._send_queue()
+        await self.queue.send()
         await self._borrow_connection()
         seconds = seconds or self._settings.timeout + min(TIMEOUT_GRACE, self._settings.timeout)
         deadline = asyncio.timeout(seconds)

@@ -9,7 +9,6 @@ bytes        base64 text
 import base64
 import datetime as dt
 import math
-import struct
 from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
@@ -56,15 +55,6 @@ def to_base64(value: bytes) -> str:
 def encode_float(value: float) -> float | str:
     """Return the number, or its name if it is infinite or NaN, which JSON lacks."""
     return value if math.isfinite(value) else str(value)
-
-
-def shorten_float32(value: float) -> float | str:
-    """Return a single-precision number with the fewest digits that identify it: 1.1, not 1.10000002."""
-    if not math.isfinite(value):
-        return str(value)
-    exact = struct.pack("f", value)
-    shorter = (float(f"{value:.{digits}g}") for digits in range(6, 9))
-    return next((short for short in shorter if struct.pack("f", short) == exact), float(f"{value:.9g}"))
 
 
 def serialize_values(column: Column, values: Sequence[Any], classes: set[type]) -> Sequence[Any]:

@@ -19,9 +19,8 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node._plugin import types
-from collect_node._plugin.values import JSON_CLASSES, convert_value, is_special_number, to_json_value
+from collect_node._plugin.values import JSON_CLASSES, convert_value, is_special_number, shorten_float32, to_json_value
 from collect_node.plugin import Field, Type
-from plugins.sql.values import shorten_float32
 
 _RESPELLED_KINDS = ("decimal", "time", "duration")
 """Sources spell these in several ways, so even a text is parsed and spelled again."""

@@ -19,7 +19,6 @@ from node.execution.host.job_calls import JobCall
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.stale_copies import find_stale_copies
 from node.spec.addresses import has_schemas
 from node.spec.streams import merge_stream_rules
 from node.systems import find_table_option
@@ -98,6 +97,8 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
         _merge_names(total.replaced_types, differences.replaced_types)
         # The name "" stands for the only stream of a task, which has no copies of other tables.
         if "" not in call.copied and not source.captures_changes:
+            from node.execution.jobs.stale_copies import find_stale_copies  # a copy of one table starts faster
+
             tables = stored.columns if ends[index + 1] else None
             stale = await find_stale_copies(plugins, index, present=names, stored=tables)
             total.stale_tables = sorted({*total.stale_tables, *stale})

@@ -35,13 +35,13 @@ from collect_node._plugin.values import (
     build_instant,
     convert_value,
     is_special_number,
+    shorten_float32,
 )
 from collect_node.plugin import Batch, Columns, Field, PluginOptions, Record, Rejected, Transform, Type
 from node.migrate.structure.plan import Conversion, ValueFinding
 from node.migrate.structure.value_changes import TIME_OFFSET
 from plugins.sql.coercion import list_arguments
 from plugins.sql.database import TIME_KINDS
-from plugins.sql.values import shorten_float32
 
 DIGITS = "digits"
 """The unit of a time that is written as 20240131100000."""

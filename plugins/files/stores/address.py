@@ -8,7 +8,6 @@ from collect_node._plugin.options import InvalidOption, OptionProblem, check_url
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import PluginContext
 from plugins.files.stores.bucket import S3, Bucket, BucketFiles, check_network, find_role
-from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.inputs import FileLocation, LocalFiles
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
@@ -120,6 +119,9 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
         from plugins.files.stores.sftp_store import SftpStore  # other copies start faster without it
 
         return SftpStore(await open_server(context, path, access))
+
+    from plugins.files.stores.bucket_store import BucketStore
+
     return BucketStore(Bucket(path, access, await check_network(context, access), await find_role(context, access)))
 
 

@@ -4,7 +4,7 @@ Formats that no source reads (LZ4, 7-Zip and others) are refused by name, so tha
 """
 
 import re
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from collect_node._plugin.options import InvalidOption
 
@@ -42,6 +42,15 @@ UNSUPPORTED_BYTES = (
     (b"Rar!\x1a\x07", "RAR"),
 )
 SUPPORTED_FORMATS = "plain text, .gz, .bz2, .xz, .lzma, .zst, .zip, .tar"
+
+
+class Member(NamedTuple):
+    """A file in an archive. `offset`: where its content begins in a tar archive; -1 if the content is not stored."""
+
+    name: str
+    size: int
+    checksum: int
+    offset: int = 0
 
 
 def _build_unsupported_error(format_name: str) -> InvalidOption:

@@ -18,7 +18,6 @@ import itertools
 import lzma
 import os
 import re
-import tarfile
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -34,12 +33,18 @@ from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tree import OpenFolder, OutsideRoot, escape_name, get_fixed_prefix, is_pattern
 from collect_node.plugin import CollectError, CollectRequest, Permanent, Retryable
 from plugins.files.stores.charset import detect_wide_encoding
-from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
-from plugins.files.stores.tar import Member, list_tar_members, open_tar_member
+from plugins.files.stores.compression import (
+    ARCHIVES,
+    SUFFIXES,
+    Compression,
+    Member,
+    detect_codec,
+    detect_codec_by_content,
+)
 from plugins.files.stores.zstd import open_zstd_reader, open_zstd_writer
 
 CORRUPTION_ERRORS = (
-    EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, tarfile.TarError, NotImplementedError,
+    EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError,
 )  # fmt: skip
 """What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
 DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {
@@ -273,6 +278,8 @@ class InputFile(msgspec.Struct, frozen=True):
         """Open the decompressed bytes. Raises CollectError, also for the read errors within the block."""
         with translate_read_errors(self.name), contextlib.ExitStack() as exit_stack:
             if self.codec == "tar":
+                from plugins.files.stores.tar import open_tar_member  # other copies start faster without it
+
                 open_archive = functools.partial(_open_tar, self.file)
                 stream = exit_stack.enter_context(
                     open_tar_member(self.archive_id, open_archive, self.offset, self.size)
@@ -412,6 +419,8 @@ def list_members(file: StoredFile, codec: Compression) -> tuple[list[Member], by
             entries = [entry for entry in archive.infolist() if not entry.is_dir()]
         members = [Member(entry.filename, entry.file_size, entry.CRC) for entry in entries]
     else:
+        from plugins.files.stores.tar import list_tar_members
+
         with file.open() as stream:
             head = stream.read(4096)
             size = stream.seek(0, os.SEEK_END)

@@ -12,8 +12,9 @@ import tarfile
 import threading
 import zlib
 from collections.abc import Callable, Hashable, Iterator
-from typing import IO, Any, NamedTuple, Self
+from typing import IO, Any, Self
 
+from plugins.files.stores.compression import Member
 from plugins.files.stores.ranged import SizedReader
 
 MAX_CACHED_ARCHIVES = 16
@@ -24,25 +25,19 @@ OpenArchive = Callable[[], contextlib.AbstractContextManager[IO[bytes]]]
 """Opens the decompressed bytes of an archive."""
 
 
-class Member(NamedTuple):
-    """A file in an archive. `offset`: where its content begins in a tar archive; -1 if the content is not stored."""
-
-    name: str
-    size: int
-    checksum: int
-    offset: int = 0
-
-
 _lock = threading.Lock()
 _members: dict[Hashable, list[Member]] = {}
 _window: list[tuple[Hashable, int, bytes]] = [(None, 0, b"")]
 
 
 def list_tar_members(key: Hashable, open_archive: OpenArchive) -> list[Member]:
-    """List the files of an archive. `key` identifies its content. Raises TarError if it is damaged or truncated."""
+    """List the files of an archive. `key` identifies its content. Raises EOFError if it is damaged or truncated."""
     if (members := _members.get(key)) is None:
-        with open_archive() as stream:
-            members = _scan_archive(stream)
+        try:
+            with open_archive() as stream:
+                members = _scan_archive(stream)
+        except tarfile.TarError as error:  # callers need not import tarfile
+            raise EOFError(str(error)) from error
         with _lock:
             _members[key] = members
             if len(_members) > MAX_CACHED_ARCHIVES:
@@ -106,7 +101,7 @@ def open_tar_member(key: Hashable, open_archive: OpenArchive, offset: int, size:
                 start = stream.seek(offset)
                 data = stream.read(WINDOW_BYTES)
             if len(data) < size:
-                raise tarfile.ReadError("the archive has become shorter")
+                raise EOFError("the archive has become shorter")
             _window[0] = key, start, data
         yield io.BytesIO(data[offset - start : offset - start + size])
         return
@@ -124,7 +119,7 @@ class _MemberReader(SizedReader):
         wanted = max(min(len(buffer), self._size - self._offset), 0)
         self._stream.seek(self._start + self._offset)
         if len(data := self._stream.read(wanted)) < wanted:
-            raise tarfile.ReadError("the archive has become shorter")
+            raise EOFError("the archive has become shorter")
         buffer[:wanted] = data
         self._offset += wanted
         return wanted

@@ -87,8 +87,6 @@ from plugins.files.writing.commits import (
     to_file_name,
 )
 from plugins.files.writing.copies import PublishedFiles
-from plugins.files.writing.erasing import erase_from_folder, has_remains
-from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
 from plugins.files.writing.group_commit import FolderGroup, may_join_group
 from plugins.files.writing.group_rows import EncodedBatch, GroupRows
@@ -222,6 +220,8 @@ class FileSink(
 
     @classmethod
     def export(cls, roots: Roots, path: str, resume_from: tuple[int, int], seen: str) -> ExportPiece:
+        from plugins.files.writing.export import read_export_piece  # a copy starts faster without it
+
         folder, file = split_sink_path(path, cls.format)
         joined = (get_parent_path(folder), file) if file else None
         return read_export_piece(roots, path, folder, joined, resume_from, seen, is_csv=cls.format == "csv")
@@ -378,6 +378,8 @@ class FileSink(
         return await self._call_store(self._erase_records, erasure)
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
+        from plugins.files.writing.erasing import has_remains  # a copy starts faster without it
+
         owner = await self._call_store(self._find_owner, erasure.task)
         remains = bool(owner) and await self._call_store(has_remains, self._store, erasure)
         return [f"{MANIFEST_FILE} and the commit records of {self._path}"] if remains else []
@@ -894,6 +896,8 @@ class FileSink(
                 yield from self._read_file(file, copy, selection)
 
     def _erase_records(self, erasure: Erasure) -> int:
+        from plugins.files.writing.erasing import erase_from_folder
+
         if not (owner := self._find_owner(erasure.task)):
             return 0
         if erasure.spares_shared and (owner != erasure.task or read_log(self._store).guests):

@@ -859,7 +859,7 @@ class GroupCommit:
                 stored.add_claims(load.writer.ownership, load.claims, load.state.claims)
             await stored.flush_rows()
 
-        async with db.queue_statements():
+        async with db.queue.collect():
             for name, load in missing.items():
                 wanted = load.schemas
                 await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
@@ -885,14 +885,14 @@ class GroupCommit:
         direct = [load for load in loads if not load.schemas.staging]
         independent = self._drop_orphans(direct)
         staged = [load for load in loads if load.schemas.staging]
-        async with db.queue_statements():
+        async with db.queue.collect():
             await db.writer.make_constraints_immediate()
             for load in independent + staged:
                 await self._write_load(load)
 
         if staged:
             await self._update_in_place(staged)
-            async with db.queue_statements():
+            async with db.queue.collect():
                 for load in direct:
                     if load not in independent:
                         await self._write_load(load)
@@ -928,7 +928,7 @@ class GroupCommit:
         if any(counts[load.name] != sum(len(write.records) for write in load.writes) for load in loads):
             raise Permanent("two rows have the same key", code="refused")
 
-        async with self.db.queue_statements():
+        async with self.db.queue.collect():
             for load in loads:
                 await schemas.drop_table(load.schemas.staging)
 
@@ -954,7 +954,7 @@ class GroupCommit:
         # `delete_together` takes one condition for each table, but scopes share theirs.
         for of_scope in group_pairs((load.schemas.scope, deletion) for load, deletion in deletions.items()).values():
             await delete_together(self.db, of_scope)
-        async with self.db.queue_statements():
+        async with self.db.queue.collect():
             for load in loads:
                 if load in referenced:
                     await load.create_staging_table()
@@ -996,7 +996,7 @@ class GroupCommit:
                 _add_compact_states(stored, load)
             else:
                 _add_state(stored, load, digests.get(load.name, ""), rows.get(load.part, 0))
-        with self.db.defer_statements():  # they are sent with the COMMIT
+        with self.db.queue.collect_for_next_call():  # they are sent with the COMMIT
             await stored.flush_rows()
 
 

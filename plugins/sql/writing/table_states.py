@@ -342,7 +342,7 @@ class StoredStates:
             self.add_row(submission, build_identity_row(self._receipts[submission].encode()))
 
         writer = self.db.writer
-        async with self.db.queue_statements():
+        async with self.db.queue.collect():
             for (table, is_new), rows in self._rows.items():
                 ordered = [row for _, row in sorted(rows.items())]
                 columns = {column: [row[column] for row in ordered] for column in ordered[0]}

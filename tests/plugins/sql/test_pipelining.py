@@ -100,7 +100,7 @@ async def test_nothing_of_a_failed_script_is_committed(db: Database, server: Ser
 
     async def store_rows() -> None:
         async with db.transaction():
-            with db.defer_statements():
+            with db.queue.collect_for_next_call():
                 for number in (1, 2 if failure == "in a read" else 1):
                     await db.writer.insert_rows(None, "t", {"id": [number]})
             if failure == "swallowed":
@@ -126,7 +126,7 @@ async def test_a_cancellation_ends_all_gathered_calls(db: Database, server: Serv
 
     async def store_row() -> None:
         async with db.transaction():
-            with db.defer_statements():
+            with db.queue.collect_for_next_call():
                 await db.writer.insert_rows(None, "t", {"id": [2]})
             await db.gather(read_lock(1), read_lock(2))
 
