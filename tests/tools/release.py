@@ -416,7 +416,8 @@ async def test_upgrade_keeps_the_mode_of_a_plugins_copy(tmp_path: Path, programs
         }
         async with a.open_client() as client:
             await client.run(task, full_refresh=full_refresh, yes=True)
-            return " ".join((await client.get_task(name)).warnings)
+            shown = await client.get_task(name)
+        return " ".join([*shown.warnings, *(warning for stream in shown.streams for warning in stream.warnings)])
 
     async with mesh:
         if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:

@@ -34,7 +34,8 @@ async def main():
 
 assert importlib.util.find_spec("node") is None
 for module in pkgutil.walk_packages(collect_node.__path__, "collect_node."):
-    if not module.name.endswith((".arrow", ".arrow_values", ".frames")):  # these need the extra `arrow`
+    needs_arrow = module.name.endswith((".arrow", ".arrow_values", ".frames"))
+    if not needs_arrow and module.name != "collect_node.client.testing":  # that is a plugin of pytest
         importlib.import_module(module.name)
 asyncio.run(main())
 print(collect_node.Client(sys.argv[1]).wait(next(collect_node.Client(sys.argv[1]).iter_tasks())).records)
