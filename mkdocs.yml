@@ -80,6 +80,7 @@ nav:
           - Replace Debezium: guides/replace-debezium.md
           - API to database: guides/api-to-database.md
           - Files to database: guides/files-to-database.md
+          - Load yesterday: guides/daily-loads.md
           - Cron, CI and containers: guides/cron-and-containers.md
           - Python and notebooks: guides/python-and-notebooks.md
           - Use it from an application: guides/application.md

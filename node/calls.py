@@ -184,6 +184,8 @@ class TaskSearch(Call[R], kw_only=True):
     error: str | None = None
     batched: bool | None = None
     """Whether the tasks must be in a batch, or in none. A node of 3.4.0 ignores this filter."""
+    description: str | None = None
+    """A text that the description must contain. A node of 3.4.0 ignores this filter too."""
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

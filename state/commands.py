@@ -245,6 +245,7 @@ class StartRun(RunCommand, frozen=True):
         reloads_targets: Whether these targets read all rows again, and update them by key.
         may_take_over: Whether the user has confirmed this refresh, so that it may replace the rows of a deleted task.
         awaited: For a task with `after_batch`, the task batch that the run waits for.
+        due_times: If not empty, the command starts a run for each of these past times, in this order.
 
     """
 
@@ -259,6 +260,7 @@ class StartRun(RunCommand, frozen=True):
     reloads_targets: bool = False
     may_take_over: bool = False
     awaited: AwaitedTaskBatch | None = None
+    due_times: tuple[Millis, ...] = ()
 
 
 class RetryRun(RunCommand, frozen=True):

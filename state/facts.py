@@ -538,6 +538,8 @@ class RunFact(Fact, frozen=True, array_like=True):
         host_failures: The hosts on which this run or earlier ones have failed; see `node.core.scheduling.avoidance`.
         takeovers: The last takeovers during this run, oldest first. A steward of version 3.4.0 records none.
         plugin_versions: The version of each outside plugin with which the run began, by "kind:name".
+        due_ms: The time that the run fills into `{due}`; 0 if its task does not use that.
+        skipped_ms: For a scheduled run with `due_ms`, the times of the schedule before it that have got no run.
 
     """
 
@@ -569,6 +571,8 @@ class RunFact(Fact, frozen=True, array_like=True):
     host_failures: tuple[HostFailure, ...] = ()
     takeovers: tuple[Takeover, ...] = ()
     plugin_versions: dict[str, str] = {}
+    due_ms: Millis = 0
+    skipped_ms: tuple[Millis, ...] = ()
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:
@@ -905,6 +909,8 @@ class PrunedRunsSummary(Fact, frozen=True, array_like=True):
         erased: The ids of kept dead letters that were erased or replayed.
         states: The number of pruned runs in each final state.
         totals: The sum of the totals of the pruned runs that succeeded fully or partially.
+        last_scheduled_ms: The time of the latest pruned run that the schedule has started; 0 if none is known.
+        due_outcomes: Pairs of a due time and what has become of it; see `node.core.scheduling.due_times`.
 
     """
 
@@ -924,6 +930,8 @@ class PrunedRunsSummary(Fact, frozen=True, array_like=True):
     samples: list[RunSample] = []
     streams: list[StreamState] = []
     names: BoundNames | None = None
+    last_scheduled_ms: Millis = 0
+    due_outcomes: list[tuple[Millis, str]] = []
 
     @property
     def name(self) -> str:

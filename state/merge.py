@@ -90,6 +90,7 @@ class RunRequest(msgspec.Struct, frozen=True):
         revision: The revision of the command, or 0 for the first submit.
         at_ms: When the run was requested.
         kind: The kind of the command: "run", "retry" or "letters".
+        due_ms: The past time that the run is for, if the user has named one.
 
     """
 
@@ -109,6 +110,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     reloads_targets: bool = False
     may_take_over: bool = False
     awaited: AwaitedTaskBatch | None = None
+    due_ms: int | None = None
 
     @property
     def is_from_submit(self) -> bool:
@@ -405,14 +407,34 @@ def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: Com
     `collect copy` (`TAKEOVER`) counts separately. It shares the hash of the run whose place it takes, so that a client
     which waits for that run finds it.
     """
-    key_hash = command.run.rpartition("-")[2]
-    if TAKEOVER in command.run:
-        key_hash += TAKEOVER
+    for request in _list_command_runs(command, fact):
+        key_hash = request.run.rpartition("-")[2]
+        if TAKEOVER in request.run:
+            key_hash += TAKEOVER
 
-    known = requests.get(key_hash)
-    if known is None or (fact.revision, command.run) < (known.revision, known.run):
-        fields = msgspec.structs.asdict(command)
-        requests[key_hash] = RunRequest(revision=fact.revision, at_ms=fact.at_ms, kind=fact.kind, **fields)
+        known = requests.get(key_hash)
+        if known is None or (request.revision, request.run) < (known.revision, known.run):
+            requests[key_hash] = request
+
+
+def _list_command_runs(command: RunCommand, fact: CommandFact) -> list[RunRequest]:
+    """List the one run of a command, or a run for each of its `due_times`.
+
+    The ids of these runs sort in the order of their times. Only the last id ends with the hash of the idempotency key,
+    so a client that waits for that run waits for all.
+    """
+    fields = msgspec.structs.asdict(command)
+    due_times = fields.pop("due_times", ())
+    request = RunRequest(revision=fact.revision, at_ms=fact.at_ms, kind=fact.kind, **fields)
+    if not due_times:
+        return [request]
+
+    start, _, key_hash = command.run.rpartition("-")
+    runs = []
+    for number, due_ms in enumerate(due_times, 1):
+        end = key_hash if number == len(due_times) else f"{key_hash}n{number}"
+        runs.append(msgspec.structs.replace(request, run=f"{start}{number:04d}-{end}", due_ms=due_ms))
+    return runs
 
 
 def pick_shard_outcome(first: EndedShard, second: EndedShard) -> EndedShard:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import datetime as dt
 import logging
 import math
 import re
@@ -255,6 +256,7 @@ class AsyncClient(Connection):
         full_refresh: bool = False,
         reload: bool = False,
         yes: bool = False,
+        due: str | dt.date | None = None,
         tenant: str | None = None,
         on_progress: runs.OnProgress | None = None,
     ) -> RunResult:
@@ -268,6 +270,7 @@ class AsyncClient(Connection):
             full_refresh: Forget the cursor, read everything, and replace the copy.
             reload: Read all rows again, and update them by key. The other rows of the copy stay.
             yes: Accept that the call destroys data, such as rows that only the copy still has.
+            due: The past day, time or period to run, as for `start_run`.
             tenant: The tenant of a task that is given by its name.
             on_progress: A function that is called with the result so far, about twice a second.
 
@@ -284,15 +287,15 @@ class AsyncClient(Connection):
         tasks = list[Task]()
         if isinstance(task, str):
             tasks = await self.start_run(
-                task, full_refresh=full_refresh, reload=reload, yes=yes, tenant=tenant, timeout=timeout
+                task, full_refresh=full_refresh, reload=reload, yes=yes, due=due, tenant=tenant, timeout=timeout
             )
         else:
             for before, after in await self._apply_tasks(task, reload=reload, yes=yes):
-                if before is None and not runs.is_recurring(after):
+                if before is None and due is None and not runs.is_recurring(after):
                     tasks.append(after)  # the submit has started its first run
                 else:
                     tasks += await self.start_run(
-                        after.id, full_refresh=full_refresh, reload=reload, yes=yes, timeout=timeout
+                        after.id, full_refresh=full_refresh, reload=reload, yes=yes, due=due, timeout=timeout
                     )
         return await self.wait(tasks, timeout=deadline - monotonic(), check=check, on_progress=on_progress)
 
@@ -307,6 +310,7 @@ class AsyncClient(Connection):
         targets: Iterable[str] = (),
         accept_sink: bool = False,
         accept_new: bool = False,
+        due: str | dt.date | None = None,
         tenant: str | None = None,
         timeout: float | None = None,
     ) -> list[Task]:
@@ -323,6 +327,8 @@ class AsyncClient(Connection):
             targets: For a task with `[targets]`, run only those with these ids.
             accept_sink: Continue although a sink has lost earlier runs, or has runs that this mesh does not know.
             accept_new: Copy the new tables and columns that a mask holds back.
+            due: For a task that uses `{due}`, the past day or time to run. A text such as `"2026-12-01..2026-12-31"`
+                starts a run for each time of the schedule in that period.
             tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.
             timeout: The most seconds that a full refresh waits for the run in progress, because it cannot be queued. By
                 default there is no limit.
@@ -343,13 +349,14 @@ class AsyncClient(Connection):
             "accept_new": accept_new,
             "reload": reload,
         }
+        arguments = {key: value for key, value in options.items() if value}
+        if due is not None:
+            arguments["due"] = due.isoformat() if isinstance(due, dt.date) else due
         deadline = runs.compute_deadline(timeout)
         started = list[Task]()
         await self._learn_nodes()
         for task in await self.find_tasks(ref, tenant=tenant):
-            started.append(
-                await self._queue_run(task, {key: value for key, value in options.items() if value}, deadline, yes=yes)
-            )
+            started.append(await self._queue_run(task, arguments, deadline, yes=yes))
         return started
 
     async def _queue_run(self, task: Task, arguments: dict[str, Any], deadline: float, *, yes: bool) -> Task:
@@ -400,13 +407,21 @@ class AsyncClient(Connection):
             tasks = await self.find_tasks(task, tenant=tenant)
         else:
             tasks = [task] if isinstance(task, Task) else list(task)
-        result = await runs.wait_for_runs(
-            lambda ref, run: self.get_task(ref, run=run),
-            self._request_run_end,
-            tasks,
-            deadline=deadline,
-            on_progress=on_progress,
-        )
+
+        async def wait_for(awaited: list[Task]) -> RunResult:
+            return await runs.wait_for_runs(
+                lambda ref, run: self.get_task(ref, run=run),
+                self._request_run_end,
+                awaited,
+                deadline=deadline,
+                on_progress=on_progress,
+            )
+
+        if any(task.started_runs for task in tasks):  # the runs of a period go one at a time
+            ended = [(await wait_for([single])).tasks[0] for task in tasks for single in runs.split_period(task)]
+            result = runs.summarize_runs(ended)
+        else:
+            result = await wait_for(tasks)
         if check and result.state != "succeeded":
             raise RunFailed(result)
         return result
@@ -687,6 +702,7 @@ class AsyncClient(Connection):
         batch: str | None = None,
         batched: bool | None = None,
         error: str | None = None,
+        description: str | None = None,
         sort: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
@@ -702,6 +718,7 @@ class AsyncClient(Connection):
             batched: If true, only tasks that are in a batch. If false, only those that are in none.
             error: Only tasks whose last run has ended with this error. It is the `cause` of a failure, or any part of
                 the text.
+            description: Only tasks whose description contains this text, in any case.
             sort: The field to sort by, such as `"name"`. A leading minus reverses the order, as in `"-records"`.
             limit: The most items on the page, up to 1,000.
             cursor: The `next` of the previous page. By default the first page is returned.
@@ -711,7 +728,7 @@ class AsyncClient(Connection):
 
         """
         filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
-        filters = {**filters, "batch": batch, "error": error}
+        filters = {**filters, "batch": batch, "error": error, "description": description}
         if batched is not None:
             filters = {**filters, "batched": "true" if batched else "false"}
         return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)

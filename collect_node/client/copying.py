@@ -1,6 +1,7 @@
 """`copy` and `read`: turns their arguments into a call of `collect copy`, and its result into an exception."""
 
 import contextlib
+import datetime as dt
 import functools
 import importlib.util
 import logging
@@ -57,6 +58,7 @@ def copy(
     format: Literal["parquet", "csv", "jsonl"] | None = None,  # noqa: A002 -- the option's name in the command
     source_format: SourceFormat | None = None,
     set: Mapping[str, Any] | None = None,  # noqa: A002 -- as above
+    due: str | dt.date | None = None,
     follow: bool = False,
     keep_slot: bool = False,
     full_refresh: bool = False,
@@ -108,6 +110,7 @@ def copy(
         format: The format of the files in a sink that is a folder.
         source_format: The format of the source, if its name does not tell.
         set: Any other keys of a task file, such as `{"source.delimiter": ";"}`.
+        due: The day or the time to fill into `{due:FORMAT}`. By default now.
         follow: Keep applying the changes of PostgreSQL, until `timeout` or an interruption.
         keep_slot: With `follow`, keep the replication slot, so that the next call continues.
         full_refresh: Start from the beginning, and replace the earlier copy.
@@ -147,7 +150,7 @@ def copy(
         "key": key, "format": format, "source-format": source_format, "set": _format_settings(set or {}), "save": save,
         "full-refresh": full_refresh, "accept-new": accept_new, "reload": reload, "yes": yes, "follow": follow,
         "keep-slot": keep_slot, "stream": stream, "write-mode": write_mode, "replace-by": replace_by, "target": target,
-        "header": header, "proxy": proxy,
+        "header": header, "proxy": proxy, "due": due.isoformat() if isinstance(due, dt.date) else due,
     }  # fmt: skip
     if isinstance(targets, str | os.PathLike):
         options["targets"] = _format_address(targets)

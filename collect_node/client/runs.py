@@ -213,6 +213,11 @@ async def wait_for_runs(
     raise WaitTimeout(result)
 
 
+def split_period(task: Task) -> list[Task]:
+    """Return the task once for each run that a request has started in it, so that each can be awaited."""
+    return [replace(task, started_run=run, started_runs=[]) for run in task.started_runs] or [task]
+
+
 def compute_deadline(timeout: float | None) -> float:
     """Return the time of `monotonic` at which `timeout` seconds have passed."""
     return math.inf if timeout is None else monotonic() + timeout

@@ -424,12 +424,13 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     schedule: Annotated[
         str | None,
         about(
-            "When to run: five-field cron, `every` and a duration, `manual`, or once at an ISO 8601 time. "
+            "When to run: five-field cron, `@daily` and its kin, `every` and a duration, `manual`, or once at an "
+            "ISO 8601 time. "
             "By default once, now.",
             "every 5m",
         ),
     ] = None
-    timezone: Annotated[str, about("The time zone of `schedule`.", "Europe/Berlin")] = "UTC"
+    timezone: Annotated[str, about("The time zone of `schedule` and `{due}`.", "Europe/Berlin")] = "UTC"
     data_timezone: Annotated[
         str | None,
         about(
@@ -515,6 +516,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         Name | None, about("The batch in which the task is counted and steered. It must run only once.", "import-7")
     ] = None
     after_batch: Annotated[Name | None, about("Run once, when all tasks of this batch have ended.", "import-6")] = None
+    description: Annotated[
+        str, about("What the task is for, in any language. Changing it starts no run.", "Daily orders", max_length=1000)
+    ] = ""
 
     @property
     def is_periodic(self) -> bool:

@@ -21,6 +21,8 @@ ONLY_REJECTED_ROWS = "only-rejected-rows"
 """The code with which a retry is refused if the task has dead letters, but no failed run."""
 NO_NODE = "no node can run it"
 """How the `reason` of a task begins while every node lacks something that the task needs."""
+MISSING_RUNS = "missing: "
+"""How the warning of a task begins that names due times whose runs have failed or were skipped."""
 QUARANTINED = "quarantined"
 """The `reason_code` of a task that was paused because it kept hanging or crashing its worker."""
 
@@ -104,6 +106,7 @@ class Run(msgspec.Struct, kw_only=True):
         notices: The parts of some `warnings` and `schema_changes`, for programs, by their text.
         hosts: The names of the nodes that work on it now, or else of those that have worked on it.
         notes: Remarks that need no action, such as the options that its source has chosen.
+        due_at: The time that it fills into `{due}`, in the task's time zone. It is null unless the task uses `{due}`.
 
     """
 
@@ -131,6 +134,7 @@ class Run(msgspec.Struct, kw_only=True):
     notices: dict[str, Notice] = {}
     hosts: list[str] = []
     notes: list[str] = []
+    due_at: str | None = None
 
     def find_notice(self, text: str) -> Notice | None:
         """Internal. Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
@@ -363,6 +367,7 @@ class Task(msgspec.Struct, kw_only=True):
             whether they are repaired.
         batch: The name of the batch that it belongs to.
         label: What it fetches, in a few words and without credentials, such as `api.example.org/orders?page=7`.
+        started_runs: In the response to a run with several due times, the ids of all its runs, oldest first.
 
     """
 
@@ -410,6 +415,12 @@ class Task(msgspec.Struct, kw_only=True):
     avoided_hosts: list[AvoidedHost] = []
     batch: str | None = None
     label: str = ""
+    started_runs: list[str] = []
+
+    @property
+    def description(self) -> str:
+        """The `description` in its definition, as one line. It is empty if there is none."""
+        return " ".join(str(self.spec.get("description", "")).split())
 
     @property
     def has_only_steps(self) -> bool:

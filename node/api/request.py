@@ -192,6 +192,8 @@ class RunBody(RequestBody):
     a full refresh cannot be queued. `accept_new`: copy the new tables and columns that the task has held back.
     `reload`: read all rows again and update them by key, which keeps the others.
     `targets`: collect only the targets with these ids; a full refresh then replaces only their rows.
+    `due`: for a task that uses `{due}`, run a past day such as `2027-01-02`, a time, or each time of the schedule in a
+    period such as `2026-12-01..2026-12-31`. These runs are always queued.
     """
 
     full_refresh: bool = False
@@ -201,6 +203,7 @@ class RunBody(RequestBody):
     queue: bool = False
     reload: bool = False
     targets: Annotated[list[TargetId], Meta(max_length=1000)] = []
+    due: Annotated[str, Meta(min_length=1, max_length=100)] | None = None
 
     def __post_init__(self) -> None:
         check_patterns(self.streams)

@@ -30,6 +30,7 @@ from node.logins.passwords import complete_connection
 from node.spec import addresses
 from node.spec.addresses import has_schemas
 from node.spec.connections import BASE_SCHEMES, Connection, join_address
+from node.spec.due import DUE_PLACEHOLDER
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.stream_sources import fill_endpoint_name
 from node.spec.streams import name_stream_folder
@@ -82,6 +83,7 @@ class CopyArguments:
     limit: int | None = None
     targets: str = ""
     headers: tuple[str, ...] = field(default=(), repr=False)
+    due: str | None = None
 
     @property
     def channel(self) -> int | None:
@@ -94,7 +96,7 @@ class CopyArguments:
         names = [
             argument.name
             for argument in fields(self)
-            if argument.name not in ("source", "sink", "settings", "limit") and getattr(self, argument.name)
+            if argument.name not in ("source", "sink", "settings", "limit", "due") and getattr(self, argument.name)
         ]
         return [f"--{spelled.get(name, name).replace('_', '-')}" for name in names]
 
@@ -190,6 +192,8 @@ class DraftTask:
     has_default_name: bool = False
     secret_headers: Collection[str] = ()
     """The names of headers whose values are credentials, whatever these names suggest."""
+    due: str | None = None
+    """The value of `--due`."""
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
@@ -280,6 +284,7 @@ def build_task(
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     draft.secret_headers = secret_headers
+    draft.due = arguments.due
     apply_limit(task, arguments.limit)
     _extract_all_secrets(draft, registry)
     add_download_login(draft, registry)
@@ -646,6 +651,8 @@ def _name_source(address: str) -> str:
         return "data"
     if is_function_address(address):  # `jobs/orders.py:fetch` gives `orders`
         return re.split(r"[./]", address.rpartition(":")[0].removesuffix(".py"))[-1] or "data"
+    if DUE_PLACEHOLDER.search(address):  # `orders-{due:%F}.csv` gives `orders`, and `orders/{due:%F}.csv` too
+        return _name_source(re.sub(r"[-_./=]*\0+", "", DUE_PLACEHOLDER.sub("\0", address)) or "data")
     if MARK in address:  # the last part without a placeholder: `{target.folder}/items.csv` gives `items`
         parts = re.sub(r"^.*://[^/]*|\?.*", "", address).split("/")
         return _name_source(next((part for part in reversed(parts) if part.strip(".") and MARK not in part), "data"))

@@ -67,7 +67,9 @@ class CopyCall:
     # ---- the node and its state folder
 
     def create_node(self) -> PrivateNode:
-        return PrivateNode(configure_node(self.job), self.registry, self.job.task, self.job.origin)
+        node = PrivateNode(configure_node(self.job), self.registry, self.job.task, self.job.origin)
+        node.job_options.due_ms = self.job.due_ms
+        return node
 
     async def take_own_name(self) -> None:
         """Go on under a name, and in a state folder, that no copy of another source has."""

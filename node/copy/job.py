@@ -21,6 +21,8 @@ from collect_node.platform import find_unsupported
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
 from collect_node.schema.losses import Loss
+from collect_node.schema.spec import TaskSpec
+from node.clock import read_wall_ms
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.copy import files
 from node.copy.arguments import DraftTask, Table, find_default_schema
@@ -29,6 +31,7 @@ from node.copy.messages import CopyFailed, format_problems
 from node.copy.report import describe_sink
 from node.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.copy.steps import allow_step_programs
+from node.core.scheduling.due_times import build_day_key
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
@@ -37,9 +40,11 @@ from node.logins.local_connections import export_connections
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.due import format_due_time, list_dated_texts, uses_due
 from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
+from node.spec.schedule import NICKNAMES
 from node.spec.streams import name_stream_folder
 from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
@@ -59,7 +64,7 @@ OPERATIONAL_KEYS = ("steps", "limits", "retry", "targets")
 """The keys of a task that a later call may change without becoming another copy."""
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
-    "project", "batch", "after_batch",
+    "project", "batch", "after_batch", "description",
 )  # fmt: skip
 """The keys of a task file that mean something only in a mesh."""
 SMALL_FILE_BYTES = 1 << 20
@@ -110,6 +115,7 @@ class CopyJob:
         is_embedded: The job is a step of another command, which reports the result.
         states_mode: The user has given a sink a mode or a key. The checked task omits a mode that is its default.
         is_named: The user has chosen the name of the task.
+        due_ms: The time for `{due}`, in Unix milliseconds; 0 if the task does not use that.
     """
 
     task: CheckedSpec
@@ -124,6 +130,7 @@ class CopyJob:
     is_embedded: bool = False
     states_mode: bool = False
     is_named: bool = False
+    due_ms: int = 0
 
     @property
     def name_mark(self) -> Path:
@@ -200,6 +207,8 @@ def prepare_jobs(
     config = _build_config(draft)
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
     table = {"name": "copy"} | table
+    if "timezone" in draft.table and list_dated_texts(table):  # it formats `{due}`
+        table["timezone"] = draft.table["timezone"]
     _export_secrets(draft)
 
     source = table.get("source")
@@ -247,7 +256,42 @@ def prepare_jobs(
     for job in jobs:
         _check_own_output(job)
         check_sample(job.task.spec, registry)
-    return jobs
+    now_ms = read_wall_ms()
+    return [_set_due_time(job, draft, registry, now_ms) for job in jobs]
+
+
+def _set_due_time(job: CopyJob, draft: DraftTask, registry: Registry, now_ms: int) -> CopyJob:
+    """Return the job with its due time. Raises UsageError.
+
+    Each day of a full copy gets a state folder of its own, so that no call continues the interrupted run of another
+    day. The sink knows all days as one job.
+    """
+    spec = job.task.spec
+    if draft.due is None and not uses_due(spec):
+        return job
+
+    due_ms = now_ms if draft.due is None else _parse_due_flag(draft.due, spec, draft.table.get("schedule"), registry)
+    if due_ms > now_ms:
+        raise UsageError(f"--due: {format_due_time(due_ms, spec.timezone)} has not come yet; name a past time")
+    if spec.mode != "full":  # the due time does not choose its rows
+        return dataclasses.replace(job, due_ms=due_ms)
+
+    day = files.hash_value(build_day_key(spec)(due_ms))[:8]
+    return dataclasses.replace(job, due_ms=due_ms, folder=job.folder.with_name(f"{job.folder.name}-{day}"))
+
+
+def _parse_due_flag(due: str, spec: TaskSpec, schedule: object, registry: Registry) -> int:
+    """Return the time that `--due` names. `schedule` is that of the task file, which has not been checked."""
+    from node.spec.due_rules import explain_undatable, parse_single_due
+
+    if obstacle := explain_undatable(spec, registry):
+        raise UsageError(f"--due: {obstacle}")
+    if isinstance(schedule, str):
+        spec = replace(spec, schedule=NICKNAMES.get(schedule, schedule))
+    try:
+        return parse_single_due(due, spec)
+    except ValueError as error:
+        raise UsageError(f"--due: {error}") from None
 
 
 def _prepare_targets(source: Table, *, is_streamed: bool) -> None:

@@ -133,6 +133,7 @@ class JobOptions(msgspec.Struct):
         accepts_new_columns: Each target copies the columns that it has held back, which a new state folder does not
             know.
         releases_history: The runs remove the rows that were kept despite `on_delete`; see `kept_history`.
+        due_ms: The time for `{due}`; 0 if the task does not use that.
 
     """
 
@@ -142,6 +143,7 @@ class JobOptions(msgspec.Struct):
     reload: bool = False
     accepts_new_columns: bool = False
     releases_history: bool = False
+    due_ms: int = 0
 
 
 class PrivateNode(LocalNode):
@@ -237,6 +239,8 @@ class PrivateNode(LocalNode):
     def _apply_job_options(self, job: Job) -> Job:
         """Return a job of the task with the options of this call, which the task's history does not know."""
         options = self.job_options
+        if options.due_ms:
+            job = replace(job, due_ms=options.due_ms)
         if options.bookmarks:
             job = _attach_drafts(job, options.bookmarks, self.open_task())
 
@@ -269,7 +273,8 @@ class PrivateNode(LocalNode):
 
     async def run_call(self, call: JobCall[object]) -> JobReport:
         """Run the job in a worker. A later run then finds that worker with its plugins loaded."""
-        job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, call.kind))
+        trial = build_trial_job(self._task.data, due_ms=self.job_options.due_ms)
+        job = replace(trial, key=JobKey(self._task_id, uuid.uuid4().hex, call.kind))
         return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 
     async def submit_task(self) -> None:

@@ -331,7 +331,7 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         for setting in arguments.settings:
             apply_setting(table, setting)
         apply_limit(table, arguments.limit)
-        draft = DraftTask(table=table, file=label)
+        draft = DraftTask(table=table, file=label, due=arguments.due)
         is_printed = any(sink.get("path") == STANDARD_STREAM for sink in list_sinks(table))
         registry = build_registry() if is_printed else Registry.from_entry_points()
         jobs += [(draft, job, registry) for job in prepare_jobs(add_logins(draft, registry), registry, scratch)]

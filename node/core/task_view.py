@@ -41,7 +41,6 @@ from node.core.conflict_view import explain_superseded_task, list_conflict_warni
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
-from node.core.outage_view import explain_outage
 from node.core.protocol.run_notes import list_notes, select_source_fields
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.scheduling.dead_letters import hide_position, hide_record
@@ -56,6 +55,7 @@ from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.status_view import choose_task_status
 from node.spec.diff_tasks import is_diff_task
+from node.spec.due import format_due_time
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
 from node.spec.endpoints import build_label
@@ -184,6 +184,9 @@ class TaskReader:
         queue = self._find_key_queue()
         if queue is None:
             return None
+
+        from node.core.outage_view import explain_outage  # a copy starts faster without it
+
         outages = self.core.steward.outages
         outage = outages.find_outage(queue)
         return explain_outage(outages, outage) if outage else queue.reason
@@ -494,6 +497,7 @@ class TaskReader:
             hosts=self._name_nodes(shards.collect_nodes()),
             warnings=list(totals.warnings),
             notes=list_notes(totals.fields),
+            due_at=self._format_due_time(begun.due_ms if begun else None),
         )
         run.error = error or None
         if fact:
@@ -510,6 +514,9 @@ class TaskReader:
             if totals.writes:
                 run.sink_wait = totals.writes.wait or None
         return run
+
+    def _format_due_time(self, due_ms: int | None) -> str | None:
+        return format_due_time(due_ms, self.effective.spec.timezone) if due_ms else None
 
     def _compute_progress(self, state: str, shards: ShardReader) -> float | None:
         """Return the fraction of a run that is done. None if it has failed, has no end, or has no plan yet."""
@@ -541,7 +548,8 @@ class TaskReader:
             return self.attach_anomalies(self._describe_run(name))
         if request is None or is_run_pruned(self.facts.summaries, name):
             return None
-        return Run(id=name, state="cancelled" if self.live_task.is_cancelled(request) else "pending")
+        state = "cancelled" if self.live_task.is_cancelled(request) else "pending"
+        return Run(id=name, state=state, due_at=self._format_due_time(request.due_ms))
 
     def is_run_reading(self, name: str) -> bool:
         """Check whether shards of the run may still need the snapshot of its source.

@@ -33,7 +33,8 @@ from node.local_job import open_job
 from node.problems import build_refusal
 from node.services.tasks.queries.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
-from node.spec.diff_tasks import REQUESTED, Comparison, build_diff_task, explain_incomparable
+from node.spec.diff_tasks import DATED_OBSTACLE, REQUESTED, Comparison, build_diff_task, explain_incomparable
+from node.spec.due import uses_due
 from node.targets.lists import find_target, read_targets
 from node.targets.scope import enter_target
 from node.terminal.failures import UsageError
@@ -63,6 +64,8 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
 
+    if uses_due(job.task.spec):
+        raise UsageError(f"this copy cannot be compared: {DATED_OBSTACLE}")
     if job.task.spec.has_one_result:
         raise UsageError("targets that are written as one result cannot be compared")
     if job.task.spec.targets and not comparison.target:

@@ -11,6 +11,8 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     plugins      checks plugin names, options, secrets and paths
     outside_plugins   finds the options of a task that one version of a plugin does not have
     fields       checks that the transforms leave the fields that a sink needs
+    due          fills in `{due}`, the time at which a run was due
+    due_rules    checks a task with `{due}`, and the dates of `--due`
     placeholders refuses placeholders that nothing fills in
     leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source, and a copy that gets another source

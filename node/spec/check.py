@@ -46,13 +46,21 @@ from node.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
 from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
+from node.spec.due import Place
 from node.spec.effective import contains_placeholder
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.proxies import check_proxies
-from node.spec.rules import check_new_features, check_placement, check_rules, require_mode_section
+from node.spec.rules import (
+    check_new_features,
+    check_placement,
+    check_rules,
+    drop_default_sections,
+    require_mode_section,
+    require_upgraded_mesh,
+)
 from node.spec.sinks import split_sinks
 from node.spec.steps import check_steps, check_task_of_steps
 from node.spec.stream_rules import check_streams
@@ -83,6 +91,7 @@ _STEPS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if f
 encode_spec = msgspec.json.Encoder(order="deterministic").encode
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
+_TIME_PLACEHOLDER = re.compile(rb"\{\s*[A-Za-z_]\w*\s*[-+:]|\{now\}")
 _LATE_COMMITS = (
     "incremental.lag: the source cannot see open transactions, so a row that is committed after one with a higher "
     'cursor value may never be collected; set lag to the duration of your longest transaction, such as "5m"'
@@ -327,6 +336,42 @@ class SpecChecker:
         self._check_url_credentials(spec, problems)
 
         data = _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
+        if may_have_time_placeholder(data):
+            spec = self._check_timed_sections(spec, data, problems, single=single)
+        else:
+            self._check_sections(spec, data, problems, single=single)
+        problems.raise_if_invalid()
+        return CheckedSpec(
+            _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
+        )
+
+    def _check_timed_sections(self, spec: TaskSpec, data: bytes, problems: SpecProblems, *, single: bool) -> TaskSpec:
+        """Check a task that may have placeholders for a time, and return it. Its plugins get a sample for `{due}`."""
+        from node.spec import due_rules  # most copies start faster without it
+
+        problems.hints += due_rules.list_clock_warnings(spec)
+        errors_before = len(problems.items)
+        texts = due_rules.check_placeholder_places(spec, problems, single=single)
+        if len(problems.items) > errors_before:  # the plugins would report the same texts again
+            problems.raise_if_invalid()
+        if not texts:
+            self._check_sections(spec, data, problems, single=single)
+            return spec
+
+        require_upgraded_mesh("{due}", due_rules.format_pointer(texts[0].path), self.plugins.context, problems)
+        due_rules.check_combinations(spec, texts, problems)
+        sample = due_rules.build_sample_task(spec, problems)
+        has_sample_date = any(dated.place is Place.PATH for dated in texts)
+        self._check_sections(sample, data, problems, single=single, has_sample_date=has_sample_date)
+        problems.raise_if_invalid()
+        restored = due_rules.restore_placeholders(sample, texts, problems)
+        drop_default_sections(restored)
+        return restored
+
+    def _check_sections(
+        self, spec: TaskSpec, data: bytes, problems: SpecProblems, *, single: bool, has_sample_date: bool = False
+    ) -> None:
+        """Check the source, the transforms, the sinks and the steps. `data` is the encoded task."""
         if contains_placeholder(data, MARK):
             if problems.has_error_at("/targets"):
                 problems.raise_if_invalid()
@@ -339,15 +384,11 @@ class SpecChecker:
                 from node.spec.site_rules import check_site_rules  # few tasks have sites, and a copy never does
 
                 check_site_rules(spec, problems)
-            self._check_plugins(spec, problems, single=single)
+            self._check_plugins(spec, problems, single=single, has_sample_date=has_sample_date)
             check_new_features(spec, lambda: self.plugins.context, problems)
             check_proxies(spec, self.plugins, problems)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
-        problems.raise_if_invalid()
-        return CheckedSpec(
-            _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
-        )
 
     def _check_own_placement(self, spec: TaskSpec, table: PluginTable, pointer: str, problems: SpecProblems) -> bool:
         """Check the `placement` in the table of the source or a sink, and rewrite it in canonical form.
@@ -369,10 +410,12 @@ class SpecChecker:
             del table["placement"]
         return bool(table.get("placement"))
 
-    def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> None:
+    def _check_plugins(self, spec: TaskSpec, problems: SpecProblems, *, single: bool, has_sample_date: bool) -> None:
         """Check the source, the transforms and the sinks, and the rules that depend on what these plugins can do."""
         placed = self._check_own_placement(spec, spec.source, "/source", problems)
         plugins = self.get_plugin_checker(spec)
+        if has_sample_date:
+            plugins = dataclasses.replace(plugins, has_sample_date=True)
         readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
         if spec.targets is not None:
             target_rules.check_target_rules(spec, plugins, problems, placed=placed)
@@ -435,6 +478,11 @@ class SpecChecker:
                 value=table["path"],
                 remedy="write into another folder",
             )
+
+
+def may_have_time_placeholder(encoded: bytes) -> bool:
+    """Check cheaply whether JSON can have a placeholder for a time, such as `{due:%Y}`. True is not certain."""
+    return _TIME_PLACEHOLDER.search(encoded) is not None
 
 
 def _find_missing_sections(task: Any) -> list[str]:

@@ -13,6 +13,7 @@ from collect_node._plugin.copies import HISTORY_OBSTACLE
 from collect_node._plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED
 from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
+from node.spec.due import uses_due
 from node.spec.effective import get_placement
 from node.spec.target_templates import MARK
 from plugins.no_source import NoSource
@@ -38,6 +39,7 @@ A shard reports the count for each in `JobCounts.changed`, so that the run adds 
 _RETRY = Retry(attempts=5)
 _CONCURRENCY = 8
 """Shards that run at once by default. Each has a connection to the source and one to the sink."""
+DATED_OBSTACLE = "it uses {due}, so its source gives the rows of one day, while its sink has those of all days"
 
 
 class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -121,6 +123,9 @@ def explain_incomparable_sinks(spec: TaskSpec, registry: Registry, *, repair: bo
 
     One such sink is enough, because the comparison itself reports those that it leaves out.
     """
+    if uses_due(spec):
+        return DATED_OBSTACLE
+
     source = registry.find_source(spec.source["plugin"]) or Source
     reasons = []
     for table in spec.sink:

@@ -24,6 +24,7 @@ from collect_node.schema.spec import (
     Retry,
     TaskSpec,
 )
+from node.spec.due import DUE_MARK, uses_due
 from plugins.capabilities import BUFFER_SINK, DefaultsToUtc
 from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
@@ -124,6 +125,8 @@ def can_queue_in_bulk(spec: TaskSpec) -> bool:
     for table in (spec.source, *spec.sink):
         if "placement" in table or "program" in table:
             return False
+    if DUE_MARK in f"{spec.source}{spec.transform}":  # only a run of its own records its due time
+        return False
     return STREAM_PLACEHOLDER not in str(spec.sink)
 
 
@@ -208,6 +211,11 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec.source.get("idle_timeout") == "never"
 
     @property
+    def uses_due(self) -> bool:
+        """Whether a run fills its due time into the spec."""
+        return contains_placeholder(self.raw, DUE_MARK) and uses_due(self.spec)
+
+    @property
     def current(self) -> TaskSpec:
         """The spec as it is now."""
         return msgspec.structs.replace(self.spec, priority=self.priority, limits=self.limits, retry=self.retry)
@@ -216,7 +224,8 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Hash the definition of an edited task: its spec, and its generation, which grows when it starts over.
 
         The priority, the limits and the retry policy are left out, because a change of these applies to a run in
-        progress. Returns "" for the definition that was submitted, so a task that is never edited stores nothing.
+        progress. So is the description. Returns "" for the definition that was submitted, so a task that is never
+        edited stores nothing.
         """
         if not self.revision:
             return ""
@@ -234,7 +243,7 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
-    fixed = msgspec.structs.replace(spec, priority=0, limits=Limits(), retry=Retry())
+    fixed = msgspec.structs.replace(spec, priority=0, limits=Limits(), retry=Retry(), description="")
     return msgspec.json.encode((generation, fixed), order="deterministic")
 
 

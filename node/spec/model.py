@@ -57,4 +57,6 @@ class SpecContext(msgspec.Struct, kw_only=True):
 def split_path(path: str) -> tuple[str, str]:
     """Split "root:relative" into (root, relative). Without a root it is the default root."""
     root, colon, relative = path.partition(":")
-    return (root, relative) if colon and "/" not in root else (DEFAULT_ROOT, path)
+    # The colon in a placeholder such as {due:%Y} names no root.
+    names_root = colon and "/" not in root and "{" not in root
+    return (root, relative) if names_root else (DEFAULT_ROOT, path)

@@ -20,6 +20,7 @@ _VARIABLE = re.compile(r"\$\{[^{}]*\}|\{\{[^{}]*\}\}")
 _PLACEHOLDER = re.compile(r"\{\s*[^\W\d][\w.-]*\s*(:[^{}]*)?\}")
 _SHELL_VARIABLE = re.compile(r"(?<![^/@:])\$[A-Z][A-Z0-9_]+\b|%\(\w+\)s")
 _REMEDY = "write the value itself; only `collect` and the Python client fill in variables, as ${NAME} in a task file"
+_DUE_REMEDY = "for the time of the run, add a format, as in {due:%Y-%m-%d}"
 
 
 def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointer: str, problems: SpecProblems) -> None:
@@ -31,7 +32,7 @@ def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointe
         problems.add(
             f"{pointer}/{escape_pointer(option)}",
             f"has the placeholder {placeholder[:64]}, which is not filled in",
-            remedy=_REMEDY,
+            remedy=_DUE_REMEDY if placeholder == "{due}" else _REMEDY,
         )
 
 

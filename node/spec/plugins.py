@@ -80,6 +80,7 @@ class PluginChecker:
 
     Attributes:
         at_sites: Whether the plugins run at sites, which have their own secrets, programs and files.
+        has_sample_date: Whether paths have a sample time in place of `{due}`, so that their files need not exist.
 
     """
 
@@ -87,6 +88,7 @@ class PluginChecker:
     _context: SpecContext | Callable[[], SpecContext]
     _find_connection: FindConnection | None = None
     at_sites: bool = False
+    has_sample_date: bool = False
     seen_connections: dict[str, ConnectionInfo | None] = dataclasses.field(default_factory=dict)
     """The connections that checks have asked for, by their keys."""
     has_seen_paths: bool = False
@@ -408,6 +410,7 @@ class PluginChecker:
         """Check that each path of a plugin lies in a root, and that this node can read or write it."""
         if issubclass(plugin, Source) and plugin.writes_paths:  # such as a crawl that downloads files
             role = "sink"
+        needs_files = role == "source" and not self.has_sample_date
 
         for path in plugin.list_paths(options):
             self.has_seen_paths = True
@@ -435,7 +438,7 @@ class PluginChecker:
                     value=path,
                     remedy="use another folder",
                 )
-            elif role == "source" and _is_source_missing(folder, relative, mode):
+            elif needs_files and _is_source_missing(folder, relative, mode):
                 place = f"; the root is {self._describe_root(root)} of the node that you submit to"
                 problems.add(
                     location,
@@ -443,7 +446,7 @@ class PluginChecker:
                     value=path,
                     remedy=f"check the path{Phrase('node-only', place)}",
                 )
-            elif role == "source" and issubclass(plugin, Source):
+            elif needs_files and issubclass(plugin, Source):
                 self._check_source_files(plugin, options, (folder, relative), pointer, problems)
             elif role == "sink":
                 _check_writable_path(folder, path, location, problems)

@@ -25,10 +25,11 @@ from collect_node.schema.spec import (
     is_instant,
 )
 from node.spec.diff_tasks import is_diff_task_name
+from node.spec.due import uses_due
 from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
-from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
+from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, NICKNAMES, check_schedule, load_timezone, parse_instant
 from node.spec.stream_sources import list_stream_options
 from plugins.shared.options.texts import walk_texts
 from plugins.traits import get_traits
@@ -49,7 +50,10 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
     It also rewrites the bounds in `spec`, and the sections that have only defaults, in their canonical form.
     """
+    _expand_nicknames(spec, context, problems)
     _check_timing(spec, problems)
+    if spec.description:
+        require_upgraded_mesh("a description", "/description", context(), problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, problems)
     if spec.batch is not None:
@@ -149,6 +153,20 @@ def _check_deletes(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/expect/hold_deletes_percent", message, remedy="remove it")
 
 
+def _expand_nicknames(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+    """Replace a schedule such as `@daily` by its five fields, so that nothing else needs to know these names."""
+
+    def expand(schedule: str | None, pointer: str) -> str | None:
+        if schedule is None or schedule.strip().lower() not in NICKNAMES:
+            return schedule
+        require_upgraded_mesh(schedule, pointer, context(), problems)
+        return NICKNAMES[schedule.strip().lower()]
+
+    spec.schedule = expand(spec.schedule, "/schedule")
+    if spec.diff is not None:
+        spec.diff = msgspec.structs.replace(spec.diff, schedule=expand(spec.diff.schedule, "/diff/schedule"))
+
+
 def _check_timing(spec: TaskSpec, problems: SpecProblems) -> None:
     """Check the keys that say when the task runs."""
     if spec.schedule == MANUAL:
@@ -196,17 +214,18 @@ def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> No
 
 def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     """Refuse keys that another key, or the lack of one, leaves without effect."""
+    # [diff] may have a schedule of its own, and `{due}` is formatted in the time zone.
+    accepts_timezone = spec.timezone == "UTC" or spec.diff is not None or uses_due(spec)
     if spec.schedule in (None, MANUAL) and not problems.has_error_at("/schedule"):
-        # [diff] may have a schedule of its own, which uses the timezone.
-        names = ("overlap", "catch_up") if spec.diff else ("timezone", "overlap", "catch_up")
+        names = ("overlap", "catch_up") if accepts_timezone else ("timezone", "overlap", "catch_up")
         for name in names:
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
-    elif (spec.schedule or "").startswith(INTERVAL_PREFIX):
-        ignores_timezone = spec.timezone != "UTC" and spec.diff is None  # [diff] may have a schedule of its own
-        if ignores_timezone and not problems.has_error_at("/timezone"):
-            remedy = 'remove it, or use cron, such as "0 6 * * *"'
-            problems.add("/timezone", "has no effect on an interval", remedy=remedy)
+    elif (spec.schedule or "").startswith(INTERVAL_PREFIX) and not (
+        accepts_timezone or problems.has_error_at("/timezone")
+    ):
+        remedy = 'remove it, or use cron, such as "0 6 * * *"'
+        problems.add("/timezone", "has no effect on an interval", remedy=remedy)
 
     if not spec.errors.dead_letters and spec.errors.max not in (0, _DEFAULTS["errors"].max):
         problems.add(

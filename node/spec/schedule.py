@@ -12,6 +12,7 @@ both changes.
 
 import functools
 import hashlib
+import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -22,6 +23,11 @@ from collect_node.schema.tasks import ForecastRange
 from node.spec.units import parse_duration
 
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
+NICKNAMES = {
+    "@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *", "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *", "@quarterly": "0 0 1 */3 *", "@yearly": "0 0 1 1 *", "@annually": "0 0 1 1 *",
+}  # fmt: skip
+"""The names that cron and Airflow have for common schedules. The check of a task replaces them."""
 INTERVAL_PREFIX = "every "
 MIN_INTERVAL = 1.0
 """The shortest interval of a schedule, in seconds. A shorter one would be less than a run takes."""
@@ -47,6 +53,10 @@ def check_schedule(schedule: str) -> None:
     if schedule.startswith(INTERVAL_PREFIX):
         parse_interval(schedule)
         return
+    if schedule.startswith("@"):
+        raise ValueError(f"{schedule!r} is not one of {', '.join(NICKNAMES)}")
+    if len(schedule.split()) in (6, 7):
+        raise ValueError(_explain_quartz(schedule))
     if len(schedule.split()) != 5:
         raise ValueError(f"{schedule!r} is not {SCHEDULE_FORM}")
     try:
@@ -55,6 +65,36 @@ def check_schedule(schedule: str) -> None:
         raise ValueError(f"{schedule!r}: {str(error).lower()}; allowed is {SCHEDULE_FORM}") from None
     except StopIteration:
         raise ValueError(f"{schedule!r} never occurs; check the day and the month") from None
+
+
+def _explain_quartz(schedule: str) -> str:
+    problem = f"{schedule!r} is a Quartz expression, and not {SCHEDULE_FORM}"
+    if equivalent := convert_quartz(schedule):
+        return f'{problem}; write "{equivalent}"'
+    return f"{problem}; five fields have no seconds, no years and no W, so it has no equivalent"
+
+
+def convert_quartz(expression: str) -> str:
+    """Return the five-field cron for a Quartz expression of six or seven fields; "" if there is none.
+
+    Quartz begins with the seconds, may end with a year, writes `?` for any day, and counts Sunday as 1 and not as 0.
+    """
+    second, minute, hour, day, month, weekday, *year = expression.upper().replace("?", "*").split()
+    if set(second) != {"0"} or year not in ([], ["*"]):
+        return ""
+
+    # A number after # or / is a count, not a day. L by itself is the last day of the week.
+    weekday = "6" if weekday == "L" else re.sub(r"(?<![#/0-9])[1-7]", lambda match: str(int(match[0]) - 1), weekday)
+    # Quartz writes only the start of a step, as in 5/15, where most crons want a range.
+    fields = []
+    for field, first, last in ((minute, 0, 59), (hour, 0, 23), (day, 1, 31), (month, 1, 12), (weekday, 0, 6)):
+        from_first = re.sub(rf"^{first}/", "*/", field)
+        fields.append(re.sub(r"(?<![-0-9])([0-9]+)/", rf"\1-{last}/", from_first))
+    try:
+        check_schedule(" ".join(fields))
+    except ValueError:
+        return ""
+    return " ".join(fields)
 
 
 @functools.lru_cache(maxsize=1024)

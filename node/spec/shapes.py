@@ -29,7 +29,7 @@ from collect_node.plugin import PluginOptions, Source
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.spec.check import CheckedSpec, SpecChecker, encode_spec
+from node.spec.check import CheckedSpec, SpecChecker, encode_spec, may_have_time_placeholder
 from node.spec.credentials import list_url_credentials
 from node.spec.effective import contains_placeholder, has_placed_sides
 from node.spec.model import SpecContext
@@ -231,7 +231,7 @@ class ShapeChecker:
         Only the types are checked if the options can name no address, secret or placeholder.
         """
         text = _encode(source)
-        if len(text) > MAX_SOURCE_BYTES:
+        if len(text) > MAX_SOURCE_BYTES or may_have_time_placeholder(text):
             return False
         if shape.convert is None or _may_have_references(text):
             return not contains_placeholder(text, MARK) and self._checker.accepts_source(shape.sample.spec, source)
@@ -315,6 +315,8 @@ def _has_shape(checked: CheckedSpec) -> bool:
     """
     spec = checked.spec
     if spec.name is not None or spec.steps or len(checked.data) > MAX_TASK_BYTES:
+        return False
+    if may_have_time_placeholder(checked.data):
         return False
     if spec.targets is not None or spec.sites is not None or has_placed_sides(spec):
         return False

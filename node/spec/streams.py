@@ -27,6 +27,7 @@ from collect_node.plugin import CollectError, InvalidOption, Permanent, Source, 
 from collect_node.schema.spec import IncrementalSpec, PluginTable, StreamSpec, TaskSpec
 from node.spec.addresses import find_url_table, has_schemas, reads_all_schemas
 from node.spec.connections import bind_table, extract_options, list_sample_connections, strip_connection_url
+from node.spec.due import fill_sample_due
 from node.spec.effective import deletes_rows, drop_operational_options
 from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options, omits_endpoint
@@ -458,8 +459,10 @@ def replaces_copy(plan: StreamPlan) -> bool:
 
 
 def bind_transform(registry: PluginRegistry, table: PluginTable) -> _Step:
+    """Return the class and the options of a transform. Unless a job has filled in `{due}`, it gets a sample time."""
     plugin = registry.get_transform(table["plugin"])
-    return plugin, decode_options(plugin.Options, {key: value for key, value in table.items() if key != "plugin"})
+    options = {key: value for key, value in fill_sample_due(table, "transform").items() if key != "plugin"}
+    return plugin, decode_options(plugin.Options, options)
 
 
 def trace_source_key(stream: Stream, steps: Sequence[_Step]) -> tuple[list[str], str]:
@@ -711,6 +714,7 @@ def has_several_streams(spec: TaskSpec, source: type[Source]) -> bool:
     if not source.offers_streams:
         return has_endpoints(spec)
 
+    spec = replace(spec, source=fill_sample_due(spec.source, "source"))
     if spec.targets is not None:
         spec = replace(spec, source=build_sample_source(spec.source))
     if "connection" in spec.source and "connection_url" not in spec.source:  # only a site or a target binds it

@@ -14,7 +14,7 @@ _SELECTORS = ("table", "schema")
 
 def hash_source(info: JobInfo, template: JobInfo | None = None) -> str:
     """Hash the options of the source. No edit tells of the other options of a command, so they count too."""
-    spec = info.spec
+    spec = info.undated.spec
     options = drop_operational_options(info.source_class, strip_connection_url(spec.source))
     options = {name: value for name, value in options.items() if name not in info.source_class.stream_filters}
     if info.job.run_policy.tracks_edits:
@@ -30,7 +30,7 @@ def hash_source(info: JobInfo, template: JobInfo | None = None) -> str:
 
 def hash_reading(info: JobInfo, table: str, server: ServerIdentity) -> str:
     """Hash what is read from a server, and how, but not its address. `table`: "" if the job has only one."""
-    spec = info.spec
+    spec = info.undated.spec
     ignored = ("url", *CONNECTION_KEYS, *info.source_class.stream_filters)
     options = drop_operational_options(info.source_class, spec.source)
     options = {name: value for name, value in options.items() if name not in ignored}

@@ -228,7 +228,7 @@ class KnownTable:
             return "list"
 
         # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
-        row_filter = hash_filter(narrow_spec(self._info.spec, self._stream, self._info.registry))
+        row_filter = hash_filter(narrow_spec(self._info.undated.spec, self._stream, self._info.registry))
         has_more_rows = identity.keeps_rows or identity.row_filter != row_filter
         drops_rows = has_more_rows and self._stream.mode == "full" and not refreshes
         # Another command may reach the same database at another address, which is no conflict.

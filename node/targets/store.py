@@ -49,7 +49,7 @@ class TargetStore:
         Commands have one task id, but copies of several tables from different sources must not share a list.
         """
         info = self.plugins.info
-        spec = info.task_spec
+        spec = info.undated.task_spec
         is_shared = self.plugins.process_host.policy.is_temporary and has_placeholder(spec.sink[0])
         if not is_shared or info.captures_changes:
             return info.job.key.task

@@ -91,7 +91,7 @@ class TablePlanner(planning.RunPlanner):
         self._retried_run: str = task.job.hints.get(RETRIED_RUN_HINT, "")
         self._template = hash_source(task)
         self._address = hash_source(plugins.info, template=task)
-        self._spec = task.task_spec
+        self._spec = task.undated.task_spec
         self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
         self._server = ServerIdentity()
         self._known: dict[str, str] = {}
@@ -268,7 +268,7 @@ class TablePlanner(planning.RunPlanner):
         address = self._address
         if has_endpoints(self._spec):  # a part of the address is in `[streams]`
             template = hash_parts(template, self._hash_rules(stream.name))
-            address = hash_parts(address, hash_stream_rules(self._info.spec, stream.name, self._info.registry))
+            address = hash_parts(address, hash_stream_rules(self._info.undated.spec, stream.name, self._info.registry))
 
         server = self._server
         return TargetTableState(

@@ -52,7 +52,9 @@ _SYNTAXES = {
 }
 
 
-def bind_query(query: str, scheme: str, placeholder: re.Pattern[str], get_value: Callable[[str], Scalar]) -> str:
+def bind_query(
+    query: str, scheme: str, placeholder: re.Pattern[str], get_value: Callable[[str], Scalar], *, is_plain: bool = False
+) -> str:
     """Return the query with a literal for each placeholder. Raises ValueError if one does not stand for a value.
 
     Args:
@@ -60,6 +62,8 @@ def bind_query(query: str, scheme: str, placeholder: re.Pattern[str], get_value:
         scheme: The first scheme of the dialect.
         placeholder: Matches a placeholder.
         get_value: Returns the value for the text of a placeholder. It must not contain NUL.
+        is_plain: The values have no quote and no backslash. Their literals then stay readable, and may follow a word
+            such as DATE.
 
     """
     syntax = _SYNTAXES.get(scheme)
@@ -76,14 +80,17 @@ def bind_query(query: str, scheme: str, placeholder: re.Pattern[str], get_value:
 
         if inner := placeholder.search(token):
             is_whole_token = token in (inner[0], f"'{inner[0]}'")
-            neighbours = query[start - 1] + query[end : end + 1]
+            neighbours = query[max(start - 1, 0) : start] + query[end : end + 1]
             if not is_whole_token or _PART_OF_NAME.search(neighbours):
                 raise ValueError(
                     f"{inner[0]} is a parameter, so it cannot be a part of a string, a name or a comment; "
                     f"write it as a value, such as WHERE customer = {inner[0]}"
                 )
             value = get_value(inner[0])
-            token = _format_literal(value if token == inner[0] else str(value), syntax)
+            if token != inner[0]:  # it stands in quotes
+                value = str(value)
+            is_plain_text = is_plain and isinstance(value, str)
+            token = _quote_standard_text(str(value)) if is_plain_text else _format_literal(value, syntax)
 
         parts += [query[offset:start], token]
         offset = end

@@ -25,4 +25,7 @@ NEW_FEATURES = [
     NewFeature("/source/encoding", {"source": API | {"encoding": "gbk"}}),
     NewFeature("/source/timezone", {"source": API | {"timezone": "+08:00"}}),
     NewFeature("/sink", {"sink": API | {"response_actions": [ACCEPT]}}),
+    NewFeature("/source/params/day", {"source": API | {"params": {"day": "{due-1d:%F}"}}}),
+    NewFeature("/schedule", {"schedule": "@yearly"}),
+    NewFeature("/description", {"description": "每日订单"}),
 ]

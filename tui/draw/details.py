@@ -9,7 +9,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Node
 from collect_node.schema.sites import Site
-from collect_node.schema.tasks import TERMINAL, Task
+from collect_node.schema.tasks import MISSING_RUNS, TERMINAL, Task
 from collect_node.site_status import format_summary, summarize_sites
 from tui.draw.attention import draw_events, draw_problem, draw_problems
 from tui.draw.scene import Scene
@@ -238,6 +238,13 @@ def _describe_task(scene: Scene, task: Task) -> Details:
         "status": join_texts([render_state(task.status or task.state), hosts]),
         "note": scene.render_sentence(rows.describe_task(task)),
     }
+    if task.description:
+        details["about"] = render_plain(task.description)
+    if run and run.due_at:
+        details["due"] = run.due_at
+    if missing := [warning for warning in task.warnings if warning.startswith(MISSING_RUNS)]:
+        more = f" (+{len(missing) - 1} in `collect show`)" if len(missing) > 1 else ""
+        details["missing"] = render_plain(missing[0].removeprefix(MISSING_RUNS) + more, "warn")
     if task.has_only_steps:
         details["steps"] = rows.describe_route(task)
     elif task.source:

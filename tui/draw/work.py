@@ -138,7 +138,7 @@ def _build_task_row(scene: Scene, task: Task) -> Row:
         [
             _render_name(scene, task),
             _render_status(scene, task),
-            render_plain(rows.describe_route(task), "quiet"),
+            render_plain(task.description or rows.describe_route(task), "quiet"),
             _draw_task_progress(scene, task),
             Text(),
             rate,

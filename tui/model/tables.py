@@ -85,12 +85,16 @@ def build_failure_table(groups: Sequence[FailureGroup], now: float) -> PageConte
 
 def build_run_table(task: str, runs: Sequence[Run], now: float) -> PageContent:
     """Build the table of the runs of a task, the newest first. `runs` come oldest first."""
+    has_due_times = any(run.due_at for run in runs)
 
     def build_row(run: Run) -> PageRow:
         started = parse_time(run.started_at) if run.started_at else None
         ended = parse_time(run.finished_at) if run.finished_at else None
         error = name_host(run.error, run.fault) if run.error else ""
+        # The due time stays in the time zone of the task, because that is the day which the run has collected.
+        due = [render_plain((run.due_at or "")[:16].replace("T", " "))] if has_due_times else []
         cells = (
+            *due,
             render_plain("" if started is None else format_clock_time(started, now)),
             render_state(run.state, has_symbol=True),
             render_plain("" if started is None or ended is None else format_duration(ended - started)),
@@ -106,7 +110,9 @@ def build_run_table(task: str, runs: Sequence[Run], now: float) -> PageContent:
             commands["r"] = ControlCommand("retry", (task,))
         return PageRow(cells, cells[-1].plain, Link(page=Page("log", task, run.id)), commands)
 
+    due_columns = [Column("due")] if has_due_times else []
     columns = (
+        *due_columns,
         Column("started"),
         Column("state"),
         number_column("took", 3),

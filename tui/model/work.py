@@ -54,7 +54,7 @@ def _build_searchable_text(item: Work, names: dict[str, str]) -> str:
 
     steward = names.get(item.steward or "", item.steward or "")
     states = [item.state, item.status, _get_listed_state(item)]
-    return " ".join((item.id, name_task(item), item.tenant, *states, steward, *item.hosts)).lower()
+    return " ".join((item.id, name_task(item), item.description, item.tenant, *states, steward, *item.hosts)).lower()
 
 
 def _get_listed_state(task: Task) -> str:

@@ -62,6 +62,7 @@ def copy_data(
     settings: Annotated[
         RepeatedOption, Parameter(name="--set", help="Any key of a task file, such as 'source.delimiter=;'.")
     ] = (),
+    due: Annotated[str | None, Parameter(help="The day or the time to fill into {due:FORMAT}. By default now.")] = None,
     follow: Annotated[Flag, Parameter(help="Keep copying new changes or messages, until Ctrl-C.")] = False,
     keep_slot: Annotated[Flag, Parameter(help="With --follow: keep the replication slot for the next call.")] = False,
     full_refresh: Annotated[Flag, Parameter(help="Start from the beginning, and replace the earlier copy.")] = False,
@@ -112,9 +113,12 @@ def copy_data(
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,
         follow=follow, keep_slot=keep_slot, where=where, compute=compute, targets=targets,
         functions=transform, limit=limit, write_mode=write_mode or "", replace_by=replace_by, headers=header,
+        due=due,
     )  # fmt: skip
     if save is not None and target:
         raise UsageError("--save writes a task for all targets; leave out --target")
+    if save is not None and due is not None:
+        raise UsageError("--save writes a task for all days; leave out --due")
     if save is not None:
         from node.copy.saving import save_task
 

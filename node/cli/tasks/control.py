@@ -38,6 +38,7 @@ from node.cli.session import (
 from node.cli.tasks.batch_hints import fetch_batch_hint, format_tenant_option
 from node.cli.tasks.batches import follow_batch, judge_batch
 from node.cli.tasks.change import print_task_warnings
+from node.cli.tasks.periods import follow_periods
 from node.cli.tasks.show import RunOutcome, print_tasks
 from node.cli.tasks.sites import refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
@@ -163,6 +164,7 @@ def cancel_tasks(
 
 def run_tasks(
     *ids: Ids,
+    due: str | None = None,
     full_refresh: Flag = False,
     reload: Flag = False,
     stream: RepeatedOption = (),
@@ -182,8 +184,11 @@ def run_tasks(
 
         collect run weather --wait --timeout 1h
         collect run --name 'feed-*'
+        collect run orders --due 2026-12-01..2026-12-31
 
     Args:
+        due: For a task that uses `{due}`: run this past day or time. FIRST..LAST runs each time of the schedule in that
+            period, and follows these runs as --wait does.
         full_refresh: Forget the cursor and the collected ranges, collect everything again, and replace the rows in
             the sinks. This also takes over a sink from an earlier task with the same name. You are asked first if
             that would drop rows which the source may no longer have.
@@ -214,7 +219,12 @@ def run_tasks(
         "streams": list(stream),
         "targets": list(target),
     }
-    given = {name: chosen for name, chosen in options.items() if chosen}
+    given: dict[str, Any] = {name: chosen for name, chosen in options.items() if chosen}
+    if due is not None:
+        if not due.strip():  # an unset variable of a script must not start a run for today
+            raise UsageError("--due needs a date such as 2027-01-02, or a period such as 2026-12-01..2026-12-31")
+        given["due"] = due
+        wait = wait or (".." in due and bool(ids))
     deadline = monotonic() + parse_timeout(timeout, wait=wait)
     request = ControlRequest("run", given, selection, output, endpoint, deadline if wait else None, site)
     return _control_tasks(ids, request)
@@ -376,6 +386,8 @@ def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
     code = report_refusals(refused, len(ids))
     if request.deadline is None or not done:
         return code
+    if any(task.started_runs for task in done):
+        return follow_periods(request.endpoint, done, request.output, deadline=request.deadline) or code
     return follow_runs(request.endpoint, done, request.output, timeout=request.deadline - monotonic()) or code
 
 

@@ -60,6 +60,8 @@ from node.terminal.output import (
 PAGE_SIZE = 1000
 MAX_LISTED_FIELDS = 8
 """Maximum new fields listed in a table."""
+MAX_DESCRIPTION_LENGTH = 40
+"""Characters of a description that a list shows."""
 MIN_ERROR_WIDTH = 24
 """Characters of an error that a list shows even if its lines then wrap: enough for "503 Service Unavailable"."""
 
@@ -76,6 +78,7 @@ def list_tasks(
     last_run: RunOutcome | None = None,
     batch: str | None = None,
     error: str | None = None,
+    description: str | None = None,
     sort: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
     limit: int = 100,
     output: Output = "table",
@@ -97,12 +100,13 @@ def list_tasks(
         last_run: Only tasks whose last run ended like this, whatever their state is now.
         batch: Only tasks of this batch.
         error: Only tasks whose last error contains this text.
+        description: Only tasks whose description contains this text.
         sort: Sort by name, state, priority, created, updated, next, records, lag, progress or rate. A minus before
             the word reverses the order.
         limit: Show at most this many tasks; 0 shows all.
     """
     filters = {"state": state, "tenant": tenant, "name": name, "last_run": last_run, "sort": sort}
-    filters |= {"batch": batch, "error": error}
+    filters |= {"batch": batch, "error": error, "description": description}
     page = call_mesh(endpoint, lambda client: _fetch_tasks(client, limit, filters))
     print_tasks(page.items, output)
     if page.next is not None:
@@ -392,6 +396,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
         "next run": next_run,
         "note": note,
         "label": None if task.name else task.label or None,
+        "description": _shorten_description(task.description) or None,
     }
 
     if (sites := task.sites) is not None:
@@ -400,6 +405,10 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
     if task.targets and task.targets.states:
         row["note"] = row["note"] or format_states(task.targets.states)
     return row
+
+
+def _shorten_description(text: str) -> str:
+    return text if len(text) <= MAX_DESCRIPTION_LENGTH else f"{text[: MAX_DESCRIPTION_LENGTH - 1]}…"
 
 
 def build_task_row(task: Task) -> dict[str, Any]:
@@ -459,6 +468,7 @@ def _describe_task(task: Task, names: NodeNames) -> dict[str, Any]:
     head: dict[str, Any] = {
         "id": task.id,
         "name": task.name,
+        "description": task.description or None,
         "tenant": task.tenant,
         "state": task.state,
         "status": status or None,
@@ -594,6 +604,7 @@ def build_run_row(run: Run) -> dict[str, Any]:
         "finished": run.finished_at,
         "error": run.error and name_host(run.error, run.fault),
         "unusual": anomalies or None,
+        "due": run.due_at,
     }
 
 

@@ -1,5 +1,6 @@
 """`collect try`: reads the first records of a task's source, without a node and without writing anything."""
 
+import sys
 from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -19,7 +20,9 @@ from node.terminal.spec_files import read_specs
 
 if TYPE_CHECKING:
     from collect_node._plugin.data import SelectorMatches
+    from collect_node.schema.spec import TaskSpec
     from node.config.config import Config
+    from node.core.protocol.jobs import Job
     from node.execution.jobs.trial import Sample
     from node.spec.check import CheckedSpec
 
@@ -35,6 +38,7 @@ def try_task(
     records: Annotated[int, Parameter(help="How many rows to show.")] = 5,
     stream: Annotated[str, Parameter(help="The table whose rows to show. By default the first that has any.")] = "",
     target: Annotated[str, Parameter(help="With [targets]: the id of the one to read. By default the first.")] = "",
+    due: Annotated[str, Parameter(help="The day or the time to fill into {due}. By default now.")] = "",
     config: Annotated[Path | None, Parameter(help="node.toml with the roots and networks to use.")] = None,
     output: Output = "table",
 ) -> int:
@@ -50,6 +54,7 @@ def try_task(
 
         collect try weather.toml
     """
+    from node.execution.jobs.trial_job import build_trial_job
     from node.spec.effective import list_sources
     from node.spec.sinks import describe_destinations
     from plugins.registry import Registry
@@ -70,8 +75,13 @@ def try_task(
         for source in list_sources(tasks[0].spec):
             settings = _allow_source_host(settings, source)
 
+    due_ms = _choose_due_time(due, tasks[0].spec)
+    if dated := _describe_dated_options(tasks[0].spec, due_ms):  # first, because they may explain an error
+        print(f"{format_pairs(dated)}\n", file=sys.stdout if output == "table" else sys.stderr, flush=True)
+
+    job = build_trial_job(tasks[0].data, due_ms=due_ms)
     result = run_standard_loop(
-        _run_trial(tasks[0], settings, connections, max(1, records), stream=stream, target=target)
+        _run_trial(job, tasks[0], settings, connections, max(1, records), stream=stream, target=target)
     )
     print_warnings(result.warnings)
     folders = {name: str(root.path) for name, root in settings.roots.items()}
@@ -84,6 +94,32 @@ def try_task(
     else:
         print_result(result, result.records, output)
     return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
+
+
+def _choose_due_time(due: str, spec: "TaskSpec") -> int:
+    from node.clock import read_wall_ms
+    from node.spec.due import uses_due
+    from node.spec.due_rules import parse_single_due
+
+    if not due:
+        return read_wall_ms()
+    if not uses_due(spec):
+        raise UsageError("--due: the task does not use {due}; leave it out")
+    try:
+        return parse_single_due(due, spec)
+    except ValueError as error:
+        raise UsageError(f"--due: {error}") from None
+
+
+def _describe_dated_options(spec: "TaskSpec", due_ms: int) -> dict[str, str]:
+    """Return the due time, and each option that uses it with its value. Empty if the task does not use `{due}`."""
+    from node.spec.due import fill_due, format_due_time, get_option, list_filled_texts
+
+    if not (texts := list_filled_texts(spec)):
+        return {}
+    filled = msgspec.to_builtins(fill_due(spec, due_ms))
+    options = {".".join(map(str, dated.path)): " ".join(str(get_option(filled, dated.path)).split()) for dated in texts}
+    return {"due": format_due_time(due_ms, spec.timezone)} | options
 
 
 def _allow_sendable_functions(config: "Config", label: str, spec: dict[str, Any]) -> "Config":
@@ -165,14 +201,20 @@ def check_local_task(
 
 
 async def _run_trial(
-    checked: "CheckedSpec", config: "Config", connections: dict[str, str], max_records: int, *, stream: str, target: str
+    job: "Job",
+    checked: "CheckedSpec",
+    config: "Config",
+    connections: dict[str, str],
+    max_records: int,
+    *,
+    stream: str,
+    target: str,
 ) -> "Sample":
     from node.core.protocol.jobs import JobStep
     from node.execution.jobs.trial import read_sample
-    from node.execution.jobs.trial_job import build_trial_job
 
     step = JobStep("source", checked.spec.source["plugin"])
-    async with open_job(build_trial_job(checked.data), config, connections, step) as plugins:
+    async with open_job(job, config, connections, step) as plugins:
         return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream, target=target)
 
 

@@ -148,6 +148,7 @@ class PastRuns:
         self._milliseconds = MovingAverage()
         self._seasonal = effective.spec.is_periodic and _has_seasons(effective.spec.schedule)
         self._last_learned = ""
+        self._backfill_end_ms = 0
 
     def is_current(self, facts: TaskFacts, effective: EffectiveSpec) -> bool:
         """Check whether these statistics still hold: the task has the same spec, and no earlier run has changed."""
@@ -164,6 +165,7 @@ class PastRuns:
                 self._learn_run(_sample_to_run(sample), sample.errors, None, judge=False)
 
         kinds = {request.run: "targets" if request.targets else request.kind for request in desired.requests}
+        kinds |= {request.run: "backfill" for request in desired.requests if request.due_ms is not None}
         names = takewhile(lambda name: name > self._last_learned, reversed(facts.runs))
 
         # Oldest first; the newest run has the age 0.
@@ -188,6 +190,9 @@ class PastRuns:
 
         `kind` is the kind of the run's request, or "targets" if the run has collected only some of the task's targets.
         """
+        if kind == "backfill":  # it says nothing about the age of the newest data, and has no deadline
+            self._backfill_end_ms = fact.finished_ms
+            return []
         if fact.state not in GOOD_STATES or fact.error:
             return []
         if kind in ("letters", "targets") or fact.generation != self.effective.generation:
@@ -206,7 +211,7 @@ class PastRuns:
         if kind != "retry" and not (first and spec.mode == "incremental"):
             self._milliseconds.add(self.metrics["duration"] * 1000)
             anomalies += self._find_anomalies(fact, judge=judge)
-        return [*_check_expectations(spec, fact), *(anomalies if spec.expect.anomalies else ())]
+        return [*_check_expectations(spec, fact, self._backfill_end_ms), *(anomalies if spec.expect.anomalies else ())]
 
     def _find_anomalies(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:
         """Record the run's measurements in the baselines. With `judge`, also return those that are unusual."""
@@ -301,7 +306,8 @@ def _report_new_fields(fact: RunFact) -> Iterator[Anomaly]:
         yield Anomaly("fields changed", f"{stream or 'the source'} has new fields: {', '.join(names[:10])}")
 
 
-def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
+def _check_expectations(spec: TaskSpec, fact: RunFact, backfill_end_ms: int) -> Iterator[Anomaly]:
+    """Compare a run with `[expect]`. Its wait for the runs for past times, until `backfill_end_ms`, does not count."""
     max_records = spec.expect.max_records
     deadline = spec.expect.deadline
     if max_records is not None and fact.totals.read > max_records:
@@ -309,6 +315,6 @@ def _check_expectations(spec: TaskSpec, fact: RunFact) -> Iterator[Anomaly]:
             "too many rows", f"{format_count(fact.totals.read, 'row')}, but expect.max_records is {max_records:,}"
         )
     if deadline is not None:
-        overrun = (fact.finished_ms - fact.scheduled_ms) / 1000 - deadline
+        overrun = (fact.finished_ms - max(fact.scheduled_ms, backfill_end_ms)) / 1000 - deadline
         if overrun > 0:
             yield Anomaly(DEADLINE_MISSED, f"ended {format_duration(overrun)} after its deadline")

@@ -366,6 +366,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     The task:
         spec: The task's spec as canonical JSON.
+        due_ms: The time for `{due}`, in Unix milliseconds. 0 stands for the time at which the job starts.
+        undated_spec: The spec with its placeholders, once a worker has filled `{due}` into `spec`; otherwise empty.
         batch: The task batch to which the task belongs, if any.
         policy: What the tenant may use. The node that runs the job sets it.
         is_command: Whether the job belongs to a command such as `collect copy`. Read `run_policy` instead.
@@ -491,6 +493,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
     mesh_protocol: int = 8
+    due_ms: int = 0
+    undated_spec: bytes = b""
 
     @property
     def run_policy(self) -> RunPolicy:

@@ -114,6 +114,8 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
     mesh_protocol: int = 8
+    due_ms: int = 0
+    undated_spec: bytes = b""
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):

@@ -10,6 +10,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `streams`, `stream_state`: when each of several streams is published; its cursor and state
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
+- `due_times`: when a run was due, and which due times are still missing
 - `definitions`, `restarts`: a run keeps its definition, or a successor takes its place
 - `dependencies`: when `after` starts a run
 - `past`: what an executor needs to know of earlier runs to check the sinks

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from collect_node._plugin import ordering
 from node.core.forecast.past_runs import GOOD_STATES, select_run_samples
 from node.core.scheduling.bound_names import merge_task_names
+from node.core.scheduling.due_times import summarize_due_outcomes
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
@@ -139,6 +140,8 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         streams=list(collect_stream_states(old).values()),
         names=merge_task_names(old) or None,
         samples=select_run_samples(old, live_task.desired),
+        last_scheduled_ms=_find_last_scheduled_ms(old),
+        due_outcomes=summarize_due_outcomes(live_task, old),
     )
 
     key = make_fact_key(
@@ -148,6 +151,12 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         (live_task.id.submission, *fragment)
         for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
     ]
+
+
+def _find_last_scheduled_ms(old: TaskFacts) -> int:
+    facts = (merge.find_run_fact(old, name) for name in filter(is_scheduled_run, old.runs))
+    times = [fact.scheduled_ms for fact in facts if fact is not None]
+    return max([*times, *(summary.last_scheduled_ms for summary in old.summaries)], default=0)
 
 
 def _merge_by_max(mappings: Iterable[Mapping[str, Ordered]]) -> dict[str, Ordered]:

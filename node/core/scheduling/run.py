@@ -113,6 +113,9 @@ class LiveRun:
     """The cursor that the run leaves, once it is published."""
     loaded: model.FinishedLoad | None = None
     upstream: dict[str, str] = field(default_factory=dict)
+    due_ms: int = 0
+    """The time that its jobs fill into `{due}`; 0 if the task does not use that."""
+    skipped_ms: tuple[int, ...] = ()
 
     def restore_from_facts(self, facts: RunFacts) -> None:
         """Rebuild the run from the ledger. No shard counts as leased, so shards that still run are leased again."""
@@ -130,6 +133,8 @@ class LiveRun:
             self.plugin_versions = fact.plugin_versions
             self.load_ms = fact.load_ms or fact.started_ms
             self.upstream = fact.upstream
+            self.due_ms = fact.due_ms or self.due_ms
+            self.skipped_ms = fact.skipped_ms
 
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
@@ -381,6 +386,8 @@ class LiveRun:
             host_failures=self.host_failures,
             takeovers=self.takeovers,
             plugin_versions=self.plugin_versions,
+            due_ms=self.due_ms,
+            skipped_ms=self.skipped_ms,
         )
 
     def _find_error_code(self) -> str:

@@ -34,6 +34,7 @@ from node.core.scheduling.dead_letters import (
     list_replayed_streams,
 )
 from node.core.scheduling.dependencies import is_triggered_run
+from node.core.scheduling.due_times import find_due_ms, list_skipped_times
 from node.core.scheduling.past import (
     build_initial_past,
     is_refresh_pending,
@@ -122,6 +123,10 @@ def create_run(
         host_failures=task.host_failures,
         upstream=upstream,
     )
+    if definition.uses_due:
+        run.due_ms = find_due_ms(task, request)
+        if request.kind == "schedule" and task.effective.spec.is_periodic:
+            run.skipped_ms = list_skipped_times(task, run.due_ms)
     if replay:
         shards, streams = _plan_replay(task, request, definition)
         run.adopt_plan(shards, streams=streams)
@@ -556,6 +561,7 @@ def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad) -> Job:
         resume=run.step.position,
         origin=loaded.run,
         steps=StepsInput(records=loaded.records),
+        due_ms=run.due_ms,
         pause=task.needs_quorum,
     )
 
@@ -654,6 +660,7 @@ def _build_task_job(
         min_records=run.min_records if run.solo or plans else 0,
         schema=run.schema,
         load_ms=run.load_ms,
+        due_ms=run.due_ms,
         earlier_tables=_find_earlier_tables(task) if run.generation and shard.position is None else None,
     )
 

@@ -71,6 +71,8 @@ LATE_GRACE_SECONDS = 60.0
 
 HOST_FAILURE_SHOWN_MS = 3_600_000
 
+_NEVER_MS = 1 << 62
+
 TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
 
@@ -92,6 +94,13 @@ class TaskBatchWait(NamedTuple):
     progress: str = ""
     ended_ms: int = 0
     cancel_reason: str = ""
+
+
+class Backfill(NamedTuple):
+    """When the latest runs for past times were requested, and when the last of them ended, in Unix milliseconds."""
+
+    start_ms: int = 0
+    end_ms: int = 0
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -278,6 +287,10 @@ class LiveTask:
         """Return the seconds since the due run should have ended. None if it is not late."""
         due_ms = self.run.request.at_ms if self.run else min(self.due_times, default=None)
         if due_ms is None or self.desired.paused:
+            return None
+        # Runs for past times have no deadline, and the wait behind them makes no other run late.
+        due_ms = max(due_ms, self._find_backfill().end_ms)
+        if due_ms > wall_ms:
             return None
         overrun = (wall_ms - due_ms) / 1000 - (self.predict_allowed_seconds() or math.inf)
         return round(overrun, 3) if overrun > 0 else None
@@ -591,11 +604,32 @@ class LiveTask:
             heapq.heappop(retries)
         return retries[0] if retries else None
 
+    def _find_backfill(self) -> Backfill:
+        """Return the period in which runs for past times have kept the task busy. While they do, it has no end."""
+        dated = [request for request in self.desired.requests if request.due_ms is not None]
+        if not dated:
+            return Backfill()
+        for request in dated:
+            if not (self.is_cancelled(request) or self.has_run_ended(request.run)):
+                return Backfill(request.at_ms, _NEVER_MS)
+
+        last = dated[-1]
+        fact = merge.find_run_fact(self.facts, last.run)
+        is_unrecorded = last.run in self.ended_runs and not (fact and fact.finished_ms)
+        if is_unrecorded:
+            return Backfill(last.at_ms, _NEVER_MS)
+        return Backfill(last.at_ms, fact.finished_ms if fact else 0)
+
     def _find_last_scheduled_time(self, wall_ms: int) -> int:
         """Return the latest scheduled time that has a run, or the time from which the schedule counts. Future times,
         recorded by a clock that was ahead, do not count yet.
         """
-        resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
+        runs = [request for request in self.desired.requests if request.kind == "run"]
+        resubmits = [request.at_ms for request in runs if request.due_ms is None]
+        # A run for a past time does not take the place of a scheduled one, but it too ends a cancel.
+        backfills = {request.at_ms for request in runs if request.due_ms is not None}
+        if backfills and self.desired.cancelled_at >= 0:
+            resubmits += [request.at_ms for request in runs if request.revision > self.desired.cancelled_at][:1]
         since = (self.submission.created_ms, self.desired.rescheduled_ms, *resubmits)
         delay = self.delay_ms
         requested_ms = {request.at_ms for request in self.desired.requests}
@@ -604,6 +638,8 @@ class LiveTask:
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS]
         times = self.facts.runs.scheduled_times
         for position in reversed(range(bisect_right(times, wall_ms))):
+            if times[position] in backfills:
+                continue
             if times[position] not in requested_ms:
                 valid.append(times[position])
                 break
@@ -614,7 +650,9 @@ class LiveTask:
         if 0 < self.seen_ms <= wall_ms + MAX_CLOCK_SKEW_MS:
             valid.append(self.seen_ms)
         else:
-            valid += [min(summary.due_ms, wall_ms) - delay for summary in self.facts.summaries]
+            for summary in self.facts.summaries:
+                pruned_ms = summary.last_scheduled_ms if summary.due_ms in backfills else summary.due_ms - delay
+                valid.append(min(pruned_ms, wall_ms - delay))
         return max(valid, default=wall_ms)
 
     def queue_due_runs(self, wall_ms: int, *, waited_since_ms: int) -> None:
@@ -633,7 +671,18 @@ class LiveTask:
         self.due_times = [ms for ms in self.due_times if self._is_still_due(ms)]
         last = self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
-        instants = self._list_due_times(last, wall_ms)
+
+        # No time is skipped because of runs for past times, nor because of the runs that have queued behind these.
+        backfill = self._find_backfill()
+        open_times = [*self.due_times, self.run.request.at_ms] if self.run else self.due_times
+        has_backlog = min(open_times, default=wall_ms) < backfill.end_ms
+        if has_backlog and backfill.start_ms <= self.find_next_start_time(last):
+            instants = self._list_due_times(last, wall_ms, from_oldest=True)
+            self.seen_ms = instants[-1] if instants else last
+            self.due_times.extend(instants)
+            return
+
+        instants = self._list_due_times(last, wall_ms, from_oldest=self.effective.spec.catch_up == "all")
         self.seen_ms = instants[-1] if instants else last
         if not instants:
             return
@@ -649,7 +698,7 @@ class LiveTask:
         # A run of only some targets does not count, because the other targets need their run.
         is_running = self.run is not None and not self.run.request.targets
         skips_overlaps = spec.overlap == "skip" and spec.catch_up != "all"
-        if skips_overlaps and (is_running or self.due_times):
+        if skips_overlaps and not has_backlog and (is_running or self.due_times):
             return
         self.due_times.extend(instants)
 
@@ -658,12 +707,13 @@ class LiveTask:
         run = self._derive_run_id(ms)
         return not (self.has_run_ended(run) or run in self.desired.abandoned)
 
-    def _list_due_times(self, due_ms: int, wall_ms: int) -> list[int]:
-        """Return the scheduled times after `due_ms`, the last one with a run. Only `catch_up = "all"` needs them
-        from the oldest on; otherwise the latest few are enough, so the search begins shortly before now.
+    def _list_due_times(self, due_ms: int, wall_ms: int, *, from_oldest: bool) -> list[int]:
+        """Return the scheduled times after `due_ms`, the last one with a run.
+
+        Without `from_oldest`, the latest few are enough, so the search begins shortly before now.
         """
         times: list[int] = []
-        if self.effective.spec.catch_up != "all":
+        if not from_oldest:
             span = 60_000
             while wall_ms - span > due_ms and self.find_next_scheduled_time(wall_ms - span) > wall_ms:
                 span *= 2

@@ -60,7 +60,7 @@ class EndpointSource(Source[PluginOptions]):
             return True
 
         plan = self.earlier_plans.get(name)
-        if plan and plan.rules_hash == hash_stream_rules(info.spec, name, info.registry):
+        if plan and plan.rules_hash == hash_stream_rules(info.undated.spec, name, info.registry):
             if plan.cursor_field == field:
                 return True
             if plan.missing_field == field:

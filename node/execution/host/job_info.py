@@ -16,9 +16,11 @@ from collect_node._plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, re
 from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import Permanent, RunSummary, SinkContext, Source, Transform
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.clock import read_wall_ms
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
+from node.spec.due import DUE_MARK, DueError, fill_due, list_filled_texts
 from node.spec.effective import contains_placeholder, deletes_rows, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
@@ -87,7 +89,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     job: Job
     registry: PluginRegistry
     task_spec: TaskSpec
-    """The whole task, as it was submitted."""
+    """The whole task, with the due time of the run filled in."""
     spec: TaskSpec
     """The task with the settings of this job's stream."""
     source: str
@@ -104,6 +106,19 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def source_class(self) -> type[Source]:
         """The class of the source plugin. It is imported on first use, because some jobs use only a sink."""
         return get_task_source(self.spec, self.registry)
+
+    @functools.cached_property
+    def undated(self) -> "JobInfo":
+        """This job with `{due}` in place of its date, for the digests by which another date is the same job."""
+        if not self.job.undated_spec:
+            return self
+        template = decode_job_spec(self.job.undated_spec)
+        # A task with targets has filled their values into its other sections, and these must stay.
+        sections = {str(dated.path[0]) for dated in list_filled_texts(template)}
+        if self.task_spec.targets is None:
+            sections.discard("targets")
+        spec = msgspec.structs.replace(self.task_spec, **{name: getattr(template, name) for name in sections})
+        return read_job_info(msgspec.structs.replace(self.job, spec=msgspec.json.encode(spec)), self.registry)
 
     @property
     def source_step(self) -> JobStep:
@@ -407,7 +422,19 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 
 
+def _fill_due_time(job: Job) -> Job:
+    """Return the job with its due time in its spec. The jobs that are derived from it are not filled in again."""
+    try:
+        spec = fill_due(decode_job_spec(job.spec), job.due_ms or read_wall_ms())
+    except DueError as error:
+        raise Permanent(str(error), code="options") from None
+    return msgspec.structs.replace(job, spec=msgspec.json.encode(spec), undated_spec=job.spec)
+
+
 def read_job_info(job: Job, registry: PluginRegistry) -> JobInfo:
+    # A job for a target has the values of a list in its spec, which are never searched for placeholders.
+    if not (job.undated_spec or job.target) and contains_placeholder(job.spec, DUE_MARK):
+        job = _fill_due_time(job)
     spec = task_spec = decode_job_spec(job.spec)
     if job.stream is not None or contains_placeholder(job.spec, STREAM_PLACEHOLDER):
         spec = narrow_spec(spec, job.stream, registry)

@@ -527,10 +527,10 @@ async def _read_columns(plugins: JobPlugins) -> list[str]:
 def describe_sink_content(info: JobInfo, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
     traits = info.get_sink_traits(index)
     identity = decode_identity(content.history.identity)
-    has_other_transforms = identity is not None and identity.transforms != hash_transforms(info.spec)
-    has_other_filter = has_other_transforms and bool(hash_filter(info.spec))
+    has_other_transforms = identity is not None and identity.transforms != hash_transforms(info.undated.spec)
+    has_other_filter = has_other_transforms and bool(hash_filter(info.undated.spec))
     if identity and not identity.is_legacy:
-        has_other_filter = identity.row_filter != hash_filter(info.spec)
+        has_other_filter = identity.row_filter != hash_filter(info.undated.spec)
     return InspectedSink(
         table=info.spec.sink[index],
         content=content,

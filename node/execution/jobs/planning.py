@@ -273,7 +273,7 @@ class RunPlanner:
         return chosen + await self._plan_absent_streams(names, unmatched)
 
     def _hash_rules(self, name: str) -> str:
-        return streams.hash_stream_rules(self._info.spec, name, self._info.registry)
+        return streams.hash_stream_rules(self._info.undated.spec, name, self._info.registry)
 
     async def _plan_absent_streams(self, names: Sequence[str], unmatched: Collection[str]) -> list[StreamPlan]:
         """Plan the streams that earlier runs or `[streams]` name, but that are not among the `names` of the source.

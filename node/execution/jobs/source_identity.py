@@ -76,7 +76,7 @@ async def draft_bookmarks(
 async def _draft_for_source(
     plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
 ) -> dict[str, BookmarkDraft]:
-    table = plugins.info.spec.source
+    table = plugins.info.undated.spec.source
     options = drop_operational_options(type(source), table)
     options = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, *source.stream_filters)}
     if is_piped:
@@ -97,7 +97,7 @@ async def _draft_for_source(
     drafts = {}
     for stream in streams:
         place, steps, *reading = _describe_stream(stream, options, server.schema)
-        spec = stream.info.spec
+        spec = stream.info.undated.spec
         own_filter = hash_filter(spec) if keeps_rows(spec.sink[0]) else ""  # it leaves the other rows alone
         by_server = hash_parts(common, [place, steps, *reading])
         by_address = hash_parts(address, [place, steps, *reading])
@@ -118,7 +118,7 @@ def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema
 
     They are `[source options, transforms, mode, cursor field, start, stream filters]`.
     """
-    info = stream.info
+    info = stream.info.undated
     if info.stream_name:
         options = options | {find_table_option(info.source) or "stream": info.stream_name}
     if default_schema:

@@ -40,7 +40,7 @@ class LogIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 def build_log_identity(plugins: JobPlugins) -> LogIdentity:
     info = plugins.info
-    spec = info.task_spec
+    spec = info.undated.task_spec
     registry = info.registry
     source, source_options = _split_options(plugins, info.source_class, spec.source)
     sink, sink_options = _split_options(plugins, registry.get_sink(spec.sink[0]["plugin"]), spec.sink[0])

@@ -207,7 +207,7 @@ def _describe_source(info: JobInfo) -> dict[str, str]:
     For a task they cover the source's options. For a command they cover its rows, filter and transforms, because a
     command with other transforms may be another job.
     """
-    spec = info.spec
+    spec = info.undated.spec
     if info.job.run_policy.tracks_edits:
         options = drop_operational_options(info.source_class, spec.source)
         ignored = {"url", *CONNECTION_KEYS, *info.source_class.stream_filters}

@@ -142,8 +142,8 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         request=past.request,
         generation=job.generation,
         keeps_rows=info.keeps_deleted_rows(index),
-        transforms=hash_transforms(info.spec),
-        row_filter=hash_filter(info.spec),
+        transforms=hash_transforms(info.undated.spec),
+        row_filter=hash_filter(info.undated.spec),
         mask_keys=mask_keys,
         tenant=info.spec.tenant,
         name=info.spec.name or "",
@@ -156,7 +156,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         target_log=job.arguments if job.target and info.follows_log else None,
         is_command=job.is_command,
         time_zones=plugins.get_time_zones(index).record,
-        target_list=hash_target_list(info.spec),
+        target_list=hash_target_list(info.undated.spec),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

@@ -47,7 +47,9 @@ EARLIER_SPEC_MS = 30 * 86_400_000
 MAX_EARLIER_SPECS = 20
 _LOST = -1
 """The revision in the notice of a task that is gone, although no steward has seen its deletion."""
-_MAIN_KEYS = frozenset({"sink", "placement", "sites", "tenant", "isolated", "on_partition", "diff", "project"})
+_MAIN_KEYS = frozenset(
+    {"sink", "placement", "sites", "tenant", "isolated", "on_partition", "diff", "project", "description"}
+)
 """The keys of a spec that a site does not get."""
 
 

@@ -45,6 +45,7 @@ export const renderBatchLink = ({ batch, tenant }) => h('a', { href: formatBatch
 /** Show the name of a task as a link to it. */
 export const renderTaskName = (task) => [
   h('a.name', { href: `#/tasks/${task.id}` }, nameTask(task)),
+  task.spec.description && renderNote(task.spec.description),
   task.batch && renderNote('in ', renderBatchLink(task)),
   task.tenant !== 'default' && renderNote(task.tenant),
 ];

@@ -39,6 +39,9 @@ async function downloadReport(task, run) {
 
 const measureSeconds = (run) => (new Date(run.finished_at ?? Date.now()) - new Date(run.started_at)) / 1000;
 
+/** Show a due time in the time zone of its task, because that is the day which the run has collected. */
+const renderDue = ({ due_at: due }) => due && h('span', { title: due }, due.slice(0, 16).replace('T', ' '));
+
 /** Show the figures of a run. */
 export function renderRunFacts(task, run) {
   const { read, written, skipped, dead } = run.records;
@@ -47,6 +50,7 @@ export function renderRunFacts(task, run) {
     !run.finished_at && !task.changes && run.progress !== null && bar(run.progress),
     properties([
       ['State', state(run.state)],
+      ['Due', renderDue(run)],
       ['Started', run.started_at && localTime(run.started_at)],
       ['Duration', run.started_at && [duration(measureSeconds(run)), speed]],
       ['Time left', run.eta_s !== null && duration(run.eta_s)],
@@ -83,10 +87,12 @@ function renderRemarks(run) {
 
 function renderRunTable(task, runs) {
   const renderRemark = (text) => h('span.reason', { title: text }, formatError(text));
+  const hasDueTimes = runs.some((run) => run.due_at);
   const rows = runs.slice(-MAX_RUNS).reverse().map((run) => ({
     key: run.id,
     cells: [
       h('a', { href: taskAddress(task, 'runs', { run: run.id }) }, localTime(run.started_at)),
+      ...(hasDueTimes ? [renderDue(run)] : []),
       state(run.state),
       run.started_at ? duration(measureSeconds(run)) : '–',
       number(run.records.written),
@@ -98,7 +104,8 @@ function renderRunTable(task, runs) {
     ],
   }));
   const columns = [
-    ['Started'], ['State'], ['Duration', 'number wide'], ['Rows written', 'number'], ['Rejected', 'number wide'],
+    ['Started'], ...(hasDueTimes ? [['Due']] : []),
+    ['State'], ['Duration', 'number wide'], ['Rows written', 'number'], ['Rejected', 'number wide'],
     ['Errors and warnings', 'wide'],
   ];
   return table(columns, rows);

@@ -1,6 +1,6 @@
 // One task: its head, and the tabs below it.
 
-import { button, cancelRun, confirmed, control, slowDown } from './act.js';
+import { asked, button, cancelRun, confirmed, control, slowDown } from './act.js';
 import { get, hasRole, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
@@ -57,7 +57,10 @@ function renderHead(current, mesh) {
     h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${nameTask(current)}`),
     h('div.title', null,
       h('div.task-name', null, h('h1', null, nameTask(current)), badges),
-      h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
+      h('div.actions', null, hasRole('operator') && [
+        renderAcceptButton(current), renderButtons(current), renderDueButton(current),
+      ])),
+    current.spec.description && h('p.quiet', null, current.spec.description),
     properties([
       ...listWorkFacts(current),
       ['Batch', current.batch && renderBatchLink(current)],
@@ -88,6 +91,16 @@ function renderAcceptButton({ id, run }) {
   };
   const title = 'The task hides fields, so it holds back new tables and columns';
   return names.length > 0 && button('Accept new columns', accept, { kind: 'primary', title });
+}
+
+function renderDueButton({ id, spec }) {
+  const runPastDays = async () => {
+    const label = 'A day such as 2027-01-02, or a period such as 2026-12-01..2026-12-31';
+    const given = await asked('Run past days', 'Run', [['due', label, '']]);
+    if (given?.due) await control('run', [id], given);
+  };
+  const usesDue = /\{due[-+0-9a-z]*:(epoch|[^{}]*%)/.test(JSON.stringify({ ...spec, description: '' }));
+  return usesDue && button('Run past days', runPastDays);
 }
 
 function renderButtons(current) {

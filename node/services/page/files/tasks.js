@@ -89,6 +89,7 @@ const renderFilters = (mesh, filter, go) => {
     () => go({ state: word }));
   return h('div.filters', null,
     renderSearch('Search by name', filter.name, (text) => go({ name: toPattern(text) })),
+    renderSearch('Search descriptions', filter.description, (text) => go({ description: text })),
     !mesh.tenant && renderSearch('Tenant', filter.tenant, (text) => go({ tenant: text })),
     renderChip(['All ', h('b', null, number(countTasks(mesh)))], !filter.state, () => go({ state: '' })),
     states.map(renderStateChip),
@@ -113,6 +114,8 @@ const applyAction = async (action, filter) => {
 };
 
 const renderActions = (page, filter, refresh) => {
+  // An action on all matching tasks cannot select them by their descriptions.
+  if (filter.description && !marked.size) return h('p.quiet', null, 'Mark the tasks that you want to change.');
   const all = page.next ? 'All that match:' : `All ${number(page.items.length)}:`;
   const markedTasks = page.items.filter(({ id }) => marked.has(id));
   const unmark = () => {
@@ -162,7 +165,8 @@ const renderList = (page, { mesh, filter, sort, go, refresh }) => {
 
 /** The view `#/tasks`. Its filters, its order and its page are kept in the address. */
 export const tasks = async ({ mesh, query, refresh }) => {
-  const filter = Object.fromEntries(['state', 'name', 'tenant', 'last_run'].map((key) => [key, query.get(key)]));
+  const keys = ['state', 'name', 'description', 'tenant', 'last_run'];
+  const filter = Object.fromEntries(keys.map((key) => [key, query.get(key)]));
   const sort = query.get('sort') ?? 'name';
   const cause = query.get('cause');
   const groups = cause || filter.last_run || filter.state === 'failed' ? (await get('/v1/failures')).groups : [];

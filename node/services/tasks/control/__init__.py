@@ -4,6 +4,7 @@ These files turn an action into commands, and write nothing:
 
     states         pauses, resumes, cancels or deletes it
     runs           runs, refreshes, reloads, backfills or retries it
+    due_runs       runs it for past times
     cancel_run     cancels one run
     edits          changes its spec
     cursors        moves or forgets its cursor

@@ -21,6 +21,7 @@ from node.problems import Refused, build_refusal, require_confirmation
 from node.security.keyring import KeyRing
 from node.services.tasks.control.cancel_run import list_cancel_commands, list_cancel_warnings
 from node.services.tasks.control.cursors import set_cursor
+from node.services.tasks.control.due_runs import list_future_warnings, start_due_runs
 from node.services.tasks.control.edits import (
     MOVE_WARNING,
     RELOAD_WARNING,
@@ -164,9 +165,12 @@ class TaskChanger:
     def _list_change_warnings(
         self, reader: TaskReader, call: ControlTask, before: Task, commands: list[Command]
     ) -> list[str]:
-        """List the warnings about a run with --accept-new, a cancelled run, or an edit."""
+        """List the warnings about a run with --due or --accept-new, a cancelled run, or an edit."""
         if call.action == "cancel-run":
             return list_cancel_warnings(reader, commands)
+
+        if call.arguments.due is not None:
+            return list_future_warnings(reader, call.arguments.due)
 
         warnings: list[str] = []
         for command in commands:
@@ -260,6 +264,8 @@ class TaskChanger:
         if options.spec:
             require_comparable_rules(reader.effective.spec, decode_spec(options.spec), self._registry)
 
+        if options.due is not None:
+            return start_due_runs(reader, options, run_key, self._registry)
         has_sites = reader.effective.spec.sites is not None
         if options.reload and call.action == "run" and not has_sites:
             return reload_task(reader, options, run_key, self._registry)

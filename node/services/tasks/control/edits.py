@@ -95,8 +95,9 @@ def replace_spec(
     if spec == reader.effective.current and not moves:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
 
-    if not moves and spec == msgspec.structs.replace(reader.effective.current, project=spec.project):
-        return [ReplaceSpec(canonical, edited=True)]  # no run reads the project, so an open run continues
+    relabelled = msgspec.structs.replace(reader.effective.current, project=spec.project, description=spec.description)
+    if not moves and spec == relabelled:
+        return [ReplaceSpec(canonical, edited=True)]  # no run reads these keys, so an open run continues
 
     if moves and options.reload:
         raise build_refusal(409, "no-reload", "the edit moves a local path to another host; leave out --reload")

@@ -6,10 +6,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin import Source
 from collect_node.schema.tasks import REPLAY_RUN_KIND, UNFINISHED_RUN, explain_reload
 from node.core.letter_causes import explain_letters
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
+from node.core.scheduling.due_times import find_run_due_ms
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY
 from node.core.task_view import TaskReader
@@ -100,7 +102,8 @@ def build_replay_commands(reader: TaskReader, letters: list[dict[str, Any]], run
         Refused: If a corrected record is too large for a run of its own.
 
     """
-    *earlier, last = chunk_by_size(letters, _measure_letter, MAX_REPLAY_BYTES)
+    days = _group_by_due_time(reader, letters)
+    *earlier, last = (part for day in days for part in chunk_by_size(day, _measure_letter, MAX_REPLAY_BYTES))
     if not earlier:
         return [ReplayLetters(name_run(REPLAY_RUN_KIND, reader, run_key), last)]
 
@@ -110,6 +113,15 @@ def build_replay_commands(reader: TaskReader, letters: list[dict[str, Any]], run
         # These runs have the same revision, so the number in their ids decides their order.
         commands.append(ReplayLetters(name_run(f"{REPLAY_RUN_KIND}{number:05}", reader, key), part))
     return commands
+
+
+def _group_by_due_time(reader: TaskReader, letters: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
+    """Give the dead letters of each due time a replay of their own, because transforms and steps may use `{due}`."""
+    if not reader.effective.uses_due:
+        return [letters]
+    runs = {letter.id: run for run, letter in merge.list_dead_letters(reader.facts)}
+    due_times = {run: find_run_due_ms(reader.live_task, run) for run in set(runs.values())}
+    return list(group_pairs((due_times.get(runs.get(letter["id"], "")), letter) for letter in letters).values())
 
 
 def _measure_letter(letter: dict[str, Any]) -> int:

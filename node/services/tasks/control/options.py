@@ -21,6 +21,7 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     streams: list[str] = []
     queue: bool = False
     targets: list[str] = []
+    due: str | None = None
     # run, replace: read all rows again and update them by key
     reload: bool = False
     # retry: see `RetryBody`

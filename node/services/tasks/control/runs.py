@@ -11,6 +11,7 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ONLY_REJECTED_ROWS, REPLAY_RUN_KIND, TERMINAL, Run
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
+from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
 from node.error_summary import describe_dead_letters
@@ -244,7 +245,8 @@ def restart_open_run(reader: TaskReader, start: StartRun) -> list[Command]:
     for request in task.list_run_requests():
         if request.kind != "letters" and not (task.has_run_ended(request.run) or task.is_cancelled(request)):
             accept_sink = start.accept_sink or (request.accept_sink and not start.targets)
-            return [AbandonRun(request.run), msgspec.structs.replace(start, accept_sink=accept_sink)]
+            successor = keep_due_time(task, msgspec.structs.replace(start, accept_sink=accept_sink), request)
+            return [AbandonRun(request.run), successor]
     return []
 
 

@@ -18,6 +18,7 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import SubmissionHistory
+from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.run_start import find_run_definition
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
@@ -293,7 +294,8 @@ class HistoryTransfer:
         infos = [connections.get(make_connection_key(spec.tenant, table["connection"])) for table in tables]
         if any(info is None or has_moved(table, info) for table, info in zip(tables, infos, strict=True)):
             self._add_command(history, [0], AbandonRun(request.run))
-            self._add_command(history, [0], StartRun(_name_next_run(task, "run", request)))
+            start = keep_due_time(task, StartRun(_name_next_run(task, "run", request)), request)
+            self._add_command(history, [0], start)
 
     def _retry_cancelled_run(self, history: SubmissionHistory, request: merge.RunRequest) -> None:
         """If the deletion has cancelled this run, retry it. The end of a run cannot be undone."""

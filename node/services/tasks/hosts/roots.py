@@ -13,6 +13,7 @@ from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
 from node.spec.diff_tasks import OPTION, is_diff_task
+from node.spec.due import SAMPLE_DUE_MS, fill_due, uses_due
 from node.spec.effective import list_sources
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
@@ -82,7 +83,10 @@ def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
 
 
 def list_plugin_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
-    """List the role and the table of each plugin that runs in this mesh."""
+    """List the role and the table of each plugin that runs in this mesh. Placeholders get sample values."""
+    if uses_due(spec):
+        with contextlib.suppress(ValueError):  # an earlier version may have stored it, and its runs report that
+            spec = fill_due(spec, SAMPLE_DUE_MS)
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
     if spec.steps and spec.has_only_steps:
         return [("sink", table) for table in spec.step_databases]

@@ -94,7 +94,7 @@ class TaskEdits:
         return EditPlan(
             revision=current.revision,
             changes=changes,
-            effects=effects if changes.keys() - {"/project"} else [],
+            effects=effects if changes.keys() - {"/project", "/description"} else [],
             warnings=list_leftover_warnings(before, after, self.registry) if has_run else [],
             starts_over=bool(reloads) and RELOAD_WARNING not in effects,
         )

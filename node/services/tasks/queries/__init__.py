@@ -5,6 +5,7 @@ listing          lists tasks, and groups failed ones by cause
 read             reads one task, and explains why it does not progress
 site_summaries   adds the state of its sites to a task, and refuses what only a site can do
 backfill         finds the gaps between the ranges of a task
+missing_runs     names the due times whose runs have failed or were skipped
 waiting          answers when a run has ended
 report           says where the time of a run went
 streams          describes the streams of one task, and lists those of all tasks

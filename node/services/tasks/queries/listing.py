@@ -80,6 +80,7 @@ _States = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))
 _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
 _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
 _Batched = Annotated[bool | None, Param("`false`: only tasks that are in no batch. `true`: only tasks of batches.")]
+_Description = Annotated[str | None, Param("Only tasks whose description contains this text, in any case.")]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
@@ -189,22 +190,27 @@ class TaskLists:
     )
     async def list_tasks(
         self, request: web.Request, selection: QueryFilter, *,
-        batched: _Batched = None, sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
+        batched: _Batched = None, description: _Description = None,
+        sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
     ) -> web.Response:  # fmt: skip
         """List one page of the tasks that match. They are sorted by id, or by `sort`; a leading `-` reverses it."""
         if sort is not None and sort not in SORT_ORDERS:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
         with cancel_on_disconnect(request):
             if sort is None:
-                page = await self.fetch_page(selection, limit=limit, cursor=cursor, batched=batched)
+                page = await self.fetch_page(
+                    selection, limit=limit, cursor=cursor, batched=batched, description=description
+                )
             else:
                 page = await self._fetch_sorted_page(
-                    selection, sort, limit=limit, cursor=cursor or "0", batched=batched
+                    selection, sort, limit=limit, cursor=cursor or "0", batched=batched, description=description
                 )
 
         if batched is not None:
             # A node of 3.4.0 ignores the filter. Its rows are dropped only now, so that the cursor skips no task.
             page.items = [task for task in page.items if bool(task.batch) == batched]
+        if description:
+            page.items = [task for task in page.items if _contains_text(task.description, description)]
         for task in page.items:
             add_endpoints(task)
         await add_site_summaries(page.items, self._rpc.call_local)
@@ -230,27 +236,48 @@ class TaskLists:
         return FailureSummary(groups=groups, more=bool(missing) or has_older)
 
     async def fetch_page(
-        self, selection: TaskSelector, *, limit: int, cursor: str | None = None, batched: bool | None = None
+        self,
+        selection: TaskSelector,
+        *,
+        limit: int,
+        cursor: str | None = None,
+        batched: bool | None = None,
+        description: str | None = None,
     ) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
         after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
             raise _build_cursor_error()
-        call = ListTasks(slots=[], limit=limit, after=after, batched=batched, **selection._asdict())
+        call = ListTasks(
+            slots=[], limit=limit, after=after, batched=batched, description=description, **selection._asdict()
+        )
         answers, missing = await self.search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
-        self, selection: TaskSelector, sort: str, *, limit: int, cursor: str, batched: bool | None
+        self,
+        selection: TaskSelector,
+        sort: str,
+        *,
+        limit: int,
+        cursor: str,
+        batched: bool | None,
+        description: str | None,
     ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         start = parse_offset(cursor)
         end = start + limit
         # Which tasks are on a later page is known only when all nodes have answered. They are described afterwards.
         call = ListSortedTasks(
-            slots=[], limit=end, sort=sort, keys_only=start > 0, batched=batched, **selection._asdict()
+            slots=[],
+            limit=end,
+            sort=sort,
+            keys_only=start > 0,
+            batched=batched,
+            description=description,
+            **selection._asdict(),
         )
         answers, missing = await self.search_mesh(call)
         tasks = {task.id: task for answer in answers for task in answer.tasks}
@@ -471,7 +498,15 @@ class SlotSearch:
                 yield None
                 continue
             indices = _select_tasks(rows, search, states)
+            if indices and search.description:
+                indices = self._select_described(entry, indices, search.description)
             yield _Match(entry, rows, indices) if indices else None
+
+    def _select_described(self, entry: IndexEntry, indices: BitMap, text: str) -> BitMap:
+        """Select the tasks whose description contains a text. The index has no descriptions, so each spec is read."""
+        readers = self._iter_readers(entry.slot, entry.submission, indices, read_wall_ms())
+        matching = (reader for reader in readers if _contains_text(reader.effective.spec.description, text))
+        return BitMap(reader.id.task_index for reader in matching)
 
     def _iter_readers(self, slot: int, submission: str, indices: Iterable[int], wall_ms: int) -> Iterator[TaskReader]:
         """Open tasks of a submission. Use each reader before the next await, because it may be archived then."""
@@ -686,6 +721,10 @@ def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str
             if not search.error or matches_error(failure.error, search.error):
                 matching |= failed
     return selected & matching
+
+
+def _contains_text(description: str, text: str) -> bool:
+    return " ".join(text.casefold().split()) in " ".join(description.casefold().split())
 
 
 def _matches_row(row: TaskRow, search: TaskSearch[Any]) -> bool:

@@ -53,9 +53,12 @@ from node.service import ServiceHost
 from node.services.tasks.hosts.home_node import TaskHomes
 from node.services.tasks.queries.backfill import describe_coverage
 from node.services.tasks.queries.listing import PageCursor
+from node.services.tasks.queries.missing_runs import list_missing_warnings
 from node.services.tasks.queries.site_summaries import add_site_summaries
 from node.services.tasks.storage.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore
+from node.spec.check import may_have_time_placeholder
+from node.spec.due_rules import list_misspelling_warnings
 from node.spec.endpoints import add_endpoints
 from plugins.registry import Registry
 
@@ -326,6 +329,9 @@ class TaskReads:
         if task.run:
             task.warnings += task.run.warnings
         task.warnings += list_abandoned_runs(reader, self.host.mesh_registry)
+        if may_have_time_placeholder(reader.effective.raw):
+            task.warnings += list_misspelling_warnings(reader.effective.spec)
+            task.warnings += list_missing_warnings(reader, self.host.mesh_registry)
         if task.changes and task.run:
             position = find_change_position(reader.live_task, task.run.id)
             if position:

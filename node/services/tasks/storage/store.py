@@ -153,8 +153,11 @@ def describe_changed_task(reader: TaskReader, run_key: str) -> Task:
     task = reader.describe_task()
     if requests := reader.desired.requests:
         suffix = user_facts.hash_run_key(reader.submission.tenant, run_key)
-        runs = (request.run for request in requests if request.run not in reader.desired.abandoned)
+        runs = [request.run for request in requests if request.run not in reader.desired.abandoned]
         task.started_run = next((run for run in runs if run.endswith(suffix)), None)
+        # The runs for the other due times of the request have a number after the suffix.
+        if task.started_run and (earlier := [run for run in runs if f"-{suffix}n" in run]):
+            task.started_runs = [*earlier, task.started_run]
     return task
 
 

@@ -1,0 +1,79 @@
+"""Runs a task that uses `{due}` for past times."""
+
+from collect_node.plurals import abbreviate_names, format_count
+from collect_node.schema.losses import Loss
+from node.core.scheduling.due_times import (
+    STORED_OUTCOMES,
+    build_day_key,
+    collect_due_outcomes,
+    list_pending_times,
+)
+from node.core.task_view import TaskReader
+from node.problems import build_refusal, require_confirmation
+from node.services.tasks.control.options import ControlOptions
+from node.services.tasks.storage.store import name_run
+from node.spec.due_rules import (
+    MAX_DUE_RUNS,
+    explain_undatable,
+    format_due_argument,
+    list_due_times,
+    repeats_rows,
+)
+from plugins.registry import Registry
+from state.commands import Command, StartRun
+
+
+def start_due_runs(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
+    """List the command of `collect run --due`. Its runs queue behind any other. Raises Refused."""
+    spec = reader.effective.spec
+    if options.full_refresh or options.reload or options.accept_new or options.streams or options.site:
+        raise build_refusal(409, "due", "a date can be combined only with targets and accept_sink; send it by itself")
+    if obstacle := explain_undatable(spec, registry):
+        raise build_refusal(409, "due", obstacle)
+
+    times = [due_ms for due_ms in _parse_due(reader, options.due or "") if due_ms <= reader.wall_ms]
+    if not times:
+        raise build_refusal(422, "due", f"due: {options.due} has not come yet; only a past time can be run")
+    pending = list_pending_times(reader.live_task)
+    if len(pending) + len(times) > MAX_DUE_RUNS:
+        problem = f"{format_count(len(pending), 'run')} of the task still wait, and at most {MAX_DUE_RUNS:,} may"
+        raise build_refusal(409, "due", f"{problem}; ask for fewer, or wait until these have ended")
+
+    if repeats_rows(spec):
+        require_confirmation(_list_repeats(reader, times, pending), confirmed=options.confirmed)
+    targets = tuple(dict.fromkeys(options.targets))
+    run = name_run("run", reader, run_key)
+    return [StartRun(run, accept_sink=options.accept_sink, targets=targets, due_times=tuple(times))]
+
+
+def list_future_warnings(reader: TaskReader, due: str) -> list[str]:
+    """Warn if the end of a period was left out, because it has not come yet."""
+    future = [due_ms for due_ms in _parse_due(reader, due) if due_ms > reader.wall_ms]
+    if not future:
+        return []
+    first = format_due_argument(future[0], reader.effective.spec)
+    return [f"left out: {format_count(len(future), 'run')} from {first} on, whose time has not come yet"]
+
+
+def _parse_due(reader: TaskReader, due: str) -> list[int]:
+    try:
+        return list_due_times(due, reader.effective.spec)
+    except ValueError as error:
+        raise build_refusal(422, "due", f"due: {error}") from None
+
+
+def _list_repeats(reader: TaskReader, times: list[int], pending: list[int]) -> list[Loss]:
+    """Describe the times whose rows an appending sink already has, or is about to get, if there are any."""
+    spec = reader.effective.spec
+    outcomes = collect_due_outcomes(reader.facts, reader.live_task.replay_runs)
+    stored = [due_ms for due_ms, outcome in outcomes.items() if outcome in STORED_OUTCOMES]
+    day_key = build_day_key(spec)
+    known = set(map(day_key, [*stored, *pending]))
+
+    repeated = [format_due_argument(due_ms, spec) for due_ms in times if day_key(due_ms) in known]
+    if not repeated:
+        return []
+    effect = (
+        f"the task appends, and already has a run for {abbreviate_names(repeated)}, whose rows would be there twice"
+    )
+    return [Loss(effect=effect, rows=0, alternative="leave these out, or set replace_by in the sink")]

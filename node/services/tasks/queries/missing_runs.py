@@ -1,0 +1,60 @@
+"""Tells which due times of a task with `{due}` are still missing, and how to run them."""
+
+from collect_node.plurals import format_count
+from collect_node.schema.tasks import MISSING_RUNS
+from node.core.scheduling.due_times import (
+    DueOutcomes,
+    collect_due_outcomes,
+    list_pending_times,
+    select_missing,
+)
+from node.core.scheduling.task import LiveTask
+from node.core.task_view import TaskReader
+from node.spec.due_rules import (
+    format_due_argument,
+    keeps_other_days,
+)
+from plugins.registry import Registry
+
+MAX_LISTED_PERIODS = 5
+_OUTCOME_WORDS = {"failed": "failed", "partial": "failed in part", "cancelled": "cancelled", "skipped": "skipped"}
+
+
+def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
+    """Warn of the times whose runs have failed or were skipped, each with the command that runs it again.
+
+    A task whose runs replace each other has no such times, because only its last run counts.
+    """
+    task = reader.live_task
+    spec = reader.effective.spec
+    if not reader.effective.uses_due or not keeps_other_days(spec, registry):
+        return []
+
+    outcomes = collect_due_outcomes(reader.facts, task.replay_runs)
+    missing = select_missing(outcomes, spec, pending=list_pending_times(task))
+    periods = _join_periods(task, missing)
+    ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
+
+    warnings = []
+    for period in periods[-MAX_LISTED_PERIODS:]:
+        due = "..".join(format_due_argument(due_ms, spec) for due_ms in sorted({period[0], period[-1]}))
+        runs = "the run" if len(period) == 1 else f"{len(period):,} runs"
+        outcome = " or ".join(sorted({_OUTCOME_WORDS[missing[due_ms]] for due_ms in period}))
+        warnings.append(f"{MISSING_RUNS}{runs} due {due} ({outcome}); run `collect run {ref} --due {due}`")
+    if earlier := sum(map(len, periods[:-MAX_LISTED_PERIODS])):
+        warnings.append(f"{MISSING_RUNS}{format_count(earlier, 'earlier run')}, to be shown when these are done")
+    return warnings
+
+
+def _join_periods(task: LiveTask, missing: DueOutcomes) -> list[list[int]]:
+    """Group the times that follow each other in the schedule, so that one command runs exactly these."""
+    periods: list[list[int]] = []
+    is_periodic = task.effective.spec.is_periodic
+    for due_ms in missing:
+        last = periods[-1][-1] if periods and is_periodic else None
+        follows = last is not None and task.find_next_scheduled_time(last - 1) == last
+        if last is not None and follows and task.find_next_scheduled_time(last) == due_ms:
+            periods[-1].append(due_ms)
+        else:
+            periods.append([due_ms])
+    return periods
