@@ -28,7 +28,7 @@ from node.spec.due import (
 )
 from node.spec.effective import deletes_rows
 from node.spec.problems import SpecProblems, escape_pointer
-from node.spec.schedule import START_YEARS, find_next_instant, load_timezone
+from node.spec.schedule import NICKNAMES, START_YEARS, find_next_instant, load_timezone
 from plugins.registry import Registry
 from plugins.shared.options.texts import ValuePath
 from plugins.traits import get_traits
@@ -237,17 +237,23 @@ def list_due_times(text: str, spec: TaskSpec) -> list[int]:
     if end < start:
         raise ValueError(f"the period {text[:64]!r} ends before it begins; swap its ends")
 
-    schedule = spec.schedule if spec.schedule and spec.is_periodic else "0 0 * * *"
     times = []
-    instant = start - dt.timedelta(microseconds=1)
-    while (instant := find_next_instant(schedule, spec.timezone, instant)) <= end:
-        times.append(round(instant.timestamp() * 1000))
+    due_ms = round(start.timestamp() * 1000) - 1
+    while (due_ms := find_next_due(spec, due_ms)) <= end.timestamp() * 1000:
+        times.append(due_ms)
         if len(times) > MAX_DUE_RUNS:
             raise ValueError(f"{text[:64]} has more than {MAX_DUE_RUNS:,} times of the schedule; ask for fewer at once")
     if not times:
-        remedy = f"its next time is {format_due_time(round(instant.timestamp() * 1000), spec.timezone)}"
+        remedy = f"its next time is {format_due_time(due_ms, spec.timezone)}"
         raise ValueError(f"the schedule has no time in {text[:64]}; {remedy}, and any other needs its time of day")
     return times
+
+
+def find_next_due(spec: TaskSpec, after_ms: int) -> int:
+    """Return the next time of the task's schedule in Unix milliseconds, or the next midnight if it has none."""
+    schedule = spec.schedule if spec.schedule and spec.is_periodic else NICKNAMES["@daily"]
+    after = dt.datetime.fromtimestamp(after_ms / 1000, dt.UTC)
+    return round(find_next_instant(schedule, spec.timezone, after).timestamp() * 1000)
 
 
 def _parse_span(text: str, timezone: str) -> tuple[dt.datetime, dt.datetime]:
@@ -265,7 +271,7 @@ def _parse_span(text: str, timezone: str) -> tuple[dt.datetime, dt.datetime]:
     if not is_date:
         return start.astimezone(dt.UTC), start.astimezone(dt.UTC)
     next_day = (start + dt.timedelta(days=1)).astimezone(dt.UTC)
-    return start.astimezone(dt.UTC), next_day - dt.timedelta(microseconds=1)
+    return start.astimezone(dt.UTC), next_day - dt.timedelta(milliseconds=1)
 
 
 def parse_single_due(text: str, spec: TaskSpec) -> int:

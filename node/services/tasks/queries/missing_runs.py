@@ -1,6 +1,7 @@
 """Tells which due times of a task with `{due}` are still missing, and how to run them."""
 
 from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import MISSING_RUNS
 from node.core.scheduling.due_times import (
     DueOutcomes,
@@ -8,9 +9,9 @@ from node.core.scheduling.due_times import (
     list_pending_times,
     select_missing,
 )
-from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.spec.due_rules import (
+    find_next_due,
     format_due_argument,
     keeps_other_days,
 )
@@ -32,7 +33,7 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
 
     outcomes = collect_due_outcomes(reader.facts, task.replay_runs)
     missing = select_missing(outcomes, spec, pending=list_pending_times(task))
-    periods = _join_periods(task, missing)
+    periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
 
     warnings = []
@@ -46,15 +47,16 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     return warnings
 
 
-def _join_periods(task: LiveTask, missing: DueOutcomes) -> list[list[int]]:
+def _join_periods(spec: TaskSpec, missing: DueOutcomes) -> list[list[int]]:
     """Group the times that follow each other in the schedule, so that one command runs exactly these."""
     periods: list[list[int]] = []
-    is_periodic = task.effective.spec.is_periodic
+    expected = None
     for due_ms in missing:
-        last = periods[-1][-1] if periods and is_periodic else None
-        follows = last is not None and task.find_next_scheduled_time(last - 1) == last
-        if last is not None and follows and task.find_next_scheduled_time(last) == due_ms:
+        if due_ms == expected:
             periods[-1].append(due_ms)
         else:
             periods.append([due_ms])
+
+        is_on_schedule = find_next_due(spec, due_ms - 1) == due_ms
+        expected = find_next_due(spec, due_ms) if is_on_schedule else None
     return periods
