@@ -41,7 +41,7 @@ def about(description: str, *examples: Any, **bounds: Any) -> msgspec.Meta:
 
 Idle = Annotated[
     Annotated[float, msgspec.Meta(gt=0)] | Literal["never"],
-    about("End the run after this many seconds without a new row. `never`: run until the task is stopped.", 60),
+    about("End the run after this many seconds without a new row, or `never`.", 60),
 ]
 """For sources that have no end, such as queues."""
 ADD_OPTION = "add {name}"

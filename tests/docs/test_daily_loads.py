@@ -56,7 +56,7 @@ async def test_a_missed_week_is_filled_in(tmp_path: Path, mysql: ScratchDatabase
             output = await run_shell(fill_in)
             assert "7 of 7: due 2026-12-08T02:30:00-05:00 succeeded" in output
             assert "warning" not in output
-            stored = duckdb.sql(f"SELECT id, total, day FROM '{mesh.root}/lake/orders/*/*.parquet' ORDER BY id")
+            stored = duckdb.execute(f"SELECT id, total, day FROM '{mesh.root}/lake/orders/*/*.parquet' ORDER BY id")
             assert stored.fetchall() == expected
 
         assert "one folder for each day" in await run_shell("collect show orders")

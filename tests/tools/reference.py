@@ -433,7 +433,7 @@ def _render_commands() -> str:
 
     index, *commands = re.split(r"(?m)^(?=##+ collect )", text)
     links = ", ".join(re.findall(r"(?m)^\* (\[`.*?\))", index))  # each section begins with the same summary
-    sections = "".join(map(_drop_repeated_usage, commands))
+    sections = "".join(_drop_bare_example(_drop_repeated_usage(section)) for section in commands)
     return _link_task_filters(f"**Commands**: {links}.\n\n{sections}")
 
 
@@ -448,6 +448,12 @@ def _drop_repeated_usage(section: str) -> str:
     if listed[: len(required)] != required:
         return section
     return section.replace(usage[0], "")
+
+
+def _drop_bare_example(section: str) -> str:
+    """Remove the example from the section of a command, if it is the only one and merely repeats the heading."""
+    command = section.partition("\n")[0].lstrip("# ")
+    return section.replace(f"\n\n    {command}\n\n", "\n\n")
 
 
 def _link_task_filters(text: str) -> str:

@@ -65,7 +65,7 @@ def test_values(placeholder: str, value: object) -> None:
 def test_offsets_follow_the_calendar_as_in_duckdb(seconds: int, count: int, unit: str, zone: str) -> None:
     day = dt.datetime.fromtimestamp(seconds, ZoneInfo(zone)).date()
     count = count // 20 if unit == "year" else count
-    [(expected,)] = duckdb.sql(f"SELECT strftime(DATE '{day}' + INTERVAL ({count}) {unit}, '%Y-%m-%d')").fetchall()
+    [(expected,)] = duckdb.execute(f"SELECT strftime(DATE '{day}' + INTERVAL ({count}) {unit}, '%Y-%m-%d')").fetchall()
     assert format_due(f"{{due{count:+}{unit.replace('day', 'd')}:%F}}", seconds * 1000, zone) == expected
 
 

@@ -1,5 +1,7 @@
 """The due time of a run, runs for past times beside a schedule, and the times that stay missing."""
 
+from typing import Any
+
 import pytest
 
 from node.core.protocol.jobs import Job
@@ -18,7 +20,7 @@ def harness() -> CoreHarness:
     return harness
 
 
-def submit_task(harness: CoreHarness, **fields: object) -> str:
+def submit_task(harness: CoreHarness, **fields: Any) -> str:
     (task,) = harness.submit(make_spec(name="n", schedule="every 1m", source=SOURCE, **fields), name="n")
     return task
 
