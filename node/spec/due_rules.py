@@ -43,7 +43,7 @@ _PLACES = (
 )
 _SPELLING = (
     "write the time of the run as {due:%Y-%m-%d}, with an offset as {due-1d:%Y%m%d} or {due-1month:%Y-%m}; "
-    "the units are s, m, h, d, w, month and year"
+    "the units are s, m (minutes), h, d, w, month and year, and {due:epoch} gives Unix seconds"
 )
 _CANDIDATE = re.compile(r"\{\s*(?P<name>[A-Za-z_]\w*)\s*(?P<offset>[+-]\s*[0-9][^{}:]*)?(?::(?P<form>[^{}]*))?\}")
 _TIME_FORMAT = re.compile(r"%-?[A-Za-z](?![0-9A-F])|^\s*epoch|yyyy|YYYY")

@@ -59,6 +59,8 @@ def check_schedule(schedule: str) -> None:
         raise ValueError(_explain_quartz(schedule))
     if len(schedule.split()) != 5:
         raise ValueError(f"{schedule!r} is not {SCHEDULE_FORM}")
+    if "?" in schedule:
+        raise ValueError(f"{schedule!r} has a ? as in Quartz; write * for any day, and count Sunday as 0")
     try:
         next(CronSim(schedule, datetime(2000, 1, 1, tzinfo=UTC)))
     except CronSimError as error:

@@ -98,6 +98,8 @@ def find_misspelling(template: Any) -> str | None:
     for text in _list_braced_texts(template):
         match = _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)
         if match and not _PLACEHOLDER.fullmatch(text):
+            if match[1] == "due":
+                return f"{text} is not a placeholder; did you mean {{due:%Y-%m-%d}}?"
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
             return f"{text} is not a placeholder" + (f"; did you mean {{{near}}}?" if near else "")
     return None

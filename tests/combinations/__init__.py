@@ -10,6 +10,7 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
 - `rounds`: plays several cases side by side. `destinations`, `source_changes`: the tables and changes of some tests.
 - `days`, `test_days`: the write modes of `collect copy`, and the events of its second day under cron.
+- `test_due`: the write modes that keep other days, for a task that uses `{due}`.
 - `test_migrations`: the same sources with `collect migrate`, which has no task.
 - `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_targets`: the same histories for one of two targets, and for the source `python`.

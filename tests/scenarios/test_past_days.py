@@ -100,6 +100,7 @@ async def test_a_day_is_stored_once_and_a_failed_one_stays_visible(tmp_path: Pat
                 days = "2026-01-02..2026-01-03"
                 warning = f"missing: 2 runs due {days} (failed); run `collect run {name} --due {days}`"
                 assert (await client.get_task(name)).warnings == [warning]
+                assert warning in (await client.explain_task(name)).reasons
 
                 api.broken = set()
                 await client.run(name, due="2026-01-01..2026-01-03")

@@ -177,10 +177,18 @@ def show_task(
             SECTION_PRINTERS[part](ref, tenant, output, endpoint)
 
 
+async def _fetch_group_warnings(client: AsyncClient, tasks: list[Task]) -> list[str]:
+    """Return the warnings of the tasks of several sinks. A list of tasks lacks most of them."""
+    details = [await client.get_task(task.id) for task in tasks]
+    return [f"{task.name}: {warning}" for task in details for warning in task.warnings]
+
+
 def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     (task, *others), names = call_mesh(endpoint, with_node_names(lambda client: client.find_tasks(ref, tenant=tenant)))
     if others:
         print_tasks([task, *others], output)
+        if output == "table":
+            print_warnings(call_mesh(endpoint, lambda client: _fetch_group_warnings(client, [task, *others])))
     elif output == "table":
         print(format_task(task, names))
         if diff := call_mesh(endpoint, lambda client: _fetch_last_diff(client, task)):

@@ -90,10 +90,18 @@ def list_skipped_times(task: LiveTask, due_ms: int) -> tuple[int, ...]:
     return tuple(skipped)
 
 
-def collect_due_outcomes(facts: TaskFacts, replays: Iterable[str]) -> DueOutcomes:
-    """Return the outcome of each due time that the runs and their summaries know. `replays` are left out."""
+def collect_due_outcomes(task: LiveTask, facts: TaskFacts) -> DueOutcomes:
+    """Return the outcome of each due time that these facts of the task know, except for replays of dead letters."""
     pruned = (pair for summary in facts.summaries for pair in summary.due_outcomes)
-    return merge.fold_runs(facts, _add_run_outcomes, _merge_outcomes({}, pruned), frozenset(replays))
+    outcomes = merge.fold_runs(facts, _add_run_outcomes, _merge_outcomes({}, pruned), frozenset(task.replay_runs))
+
+    # A run that was cancelled while it waited has no fact.
+    cancelled = [
+        (request.due_ms, "cancelled")
+        for request in task.desired.requests
+        if request.due_ms is not None and task.is_cancelled(request) and not task.has_run_ended(request.run)
+    ]
+    return _merge_outcomes(outcomes, cancelled)
 
 
 def _add_run_outcomes(outcomes: DueOutcomes, name: str, run: RunFacts, replays: frozenset[str]) -> DueOutcomes:
@@ -144,7 +152,7 @@ def select_missing(outcomes: DueOutcomes, spec: TaskSpec, *, pending: Iterable[i
 
 def summarize_due_outcomes(task: LiveTask, old: TaskFacts) -> list[tuple[int, str]]:
     """Return the outcomes of these runs that their summary keeps: the newest successes, and what is still missing."""
-    outcomes = collect_due_outcomes(old, task.replay_runs)
+    outcomes = collect_due_outcomes(task, old)
     successes = sorted(pair for pair in outcomes.items() if pair[1] == SUCCEEDED)
     missing = list(select_missing(outcomes, task.effective.spec).items())
     return [*successes[-MAX_KEPT_OUTCOMES:], *missing[-MAX_KEPT_OUTCOMES:]]

@@ -35,6 +35,21 @@ def test_a_day_that_runs_twice_is_there_once_and_nothing_is_asked(
     assert query_sqlite(Path("out.db"), "SELECT id, day FROM orders ORDER BY id") == list(enumerate(DAYS))
 
 
+def test_a_task_file_takes_a_date() -> None:
+    Path("orders.toml").write_text(
+        """
+        schedule = "30 2 * * *"
+        timezone = "Asia/Tokyo"
+        source = { plugin = "csv", path = "orders-{due:%F}.csv" }
+        transform = [{ plugin = "fields", set = { at = "{due:%R%z}" } }]
+        sink = { plugin = "sqlite", path = "out.db", table = "orders", replace_by = "day" }
+        """
+    )
+    for day in (*DAYS, DAYS[0]):
+        assert read_result("orders.toml", "--due", day).warnings == []
+    assert query_sqlite(Path("out.db"), "SELECT day, at FROM orders ORDER BY id") == [(d, "02:30+0900") for d in DAYS]
+
+
 def test_a_constant_with_the_date_does_not_restart_a_cursor() -> None:
     arguments = ("all.csv", "out.db", "--incremental", "id", "--write-mode", "append", "--compute", "seen = {due:%F}")
     assert [read_result(*arguments, "--due", day).rows for day in DAYS] == [2, 0]

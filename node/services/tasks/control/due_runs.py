@@ -22,12 +22,17 @@ from node.spec.due_rules import (
 from plugins.registry import Registry
 from state.commands import Command, StartRun
 
+_ONLY_WHOLE_RUNS = (
+    "a past day runs as an ordinary run, so it cannot also refresh, reload, accept new columns, or choose a table or "
+    "a site; ask for these separately"
+)
+
 
 def start_due_runs(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
     """List the command of `collect run --due`. Its runs queue behind any other. Raises Refused."""
     spec = reader.effective.spec
     if options.full_refresh or options.reload or options.accept_new or options.streams or options.site:
-        raise build_refusal(409, "due", "a date can be combined only with targets and accept_sink; send it by itself")
+        raise build_refusal(409, "due", _ONLY_WHOLE_RUNS)
     if obstacle := explain_undatable(spec, registry):
         raise build_refusal(409, "due", obstacle)
 
@@ -65,7 +70,7 @@ def _parse_due(reader: TaskReader, due: str) -> list[int]:
 def _list_repeats(reader: TaskReader, times: list[int], pending: list[int]) -> list[Loss]:
     """Describe the times whose rows an appending sink already has, or is about to get, if there are any."""
     spec = reader.effective.spec
-    outcomes = collect_due_outcomes(reader.facts, reader.live_task.replay_runs)
+    outcomes = collect_due_outcomes(reader.live_task, reader.facts)
     stored = [due_ms for due_ms, outcome in outcomes.items() if outcome in STORED_OUTCOMES]
     day_key = build_day_key(spec)
     known = set(map(day_key, [*stored, *pending]))

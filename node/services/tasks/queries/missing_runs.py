@@ -14,6 +14,7 @@ from node.spec.due_rules import (
     find_next_due,
     format_due_argument,
     keeps_other_days,
+    repeats_rows,
 )
 from plugins.registry import Registry
 
@@ -31,7 +32,7 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     if not reader.effective.uses_due or not keeps_other_days(spec, registry):
         return []
 
-    outcomes = collect_due_outcomes(reader.facts, task.replay_runs)
+    outcomes = collect_due_outcomes(task, reader.facts)
     missing = select_missing(outcomes, spec, pending=list_pending_times(task))
     periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
@@ -41,7 +42,10 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
         due = "..".join(format_due_argument(due_ms, spec) for due_ms in sorted({period[0], period[-1]}))
         runs = "the run" if len(period) == 1 else f"{len(period):,} runs"
         outcome = " or ".join(sorted({_OUTCOME_WORDS[missing[due_ms]] for due_ms in period}))
-        warnings.append(f"{MISSING_RUNS}{runs} due {due} ({outcome}); run `collect run {ref} --due {due}`")
+        remedy = f"run `collect run {ref} --due {due}`"
+        if repeats_rows(spec) and any(missing[due_ms] == "partial" for due_ms in period):
+            remedy = f"the task appends, so delete the rows that arrived, and then {remedy}"
+        warnings.append(f"{MISSING_RUNS}{runs} due {due} ({outcome}); {remedy}")
     if earlier := sum(map(len, periods[:-MAX_LISTED_PERIODS])):
         warnings.append(f"{MISSING_RUNS}{format_count(earlier, 'earlier run')}, to be shown when these are done")
     return warnings

@@ -329,14 +329,18 @@ class TaskReads:
         if task.run:
             task.warnings += task.run.warnings
         task.warnings += list_abandoned_runs(reader, self.host.mesh_registry)
-        if may_have_time_placeholder(reader.effective.raw):
-            task.warnings += list_misspelling_warnings(reader.effective.spec)
-            task.warnings += list_missing_warnings(reader, self.host.mesh_registry)
+        task.warnings += self._list_due_warnings(reader)
         if task.changes and task.run:
             position = find_change_position(reader.live_task, task.run.id)
             if position:
                 task.warnings += position.warnings
         return task
+
+    def _list_due_warnings(self, reader: TaskReader) -> list[str]:
+        if not may_have_time_placeholder(reader.effective.raw):
+            return []
+        misspelt = list_misspelling_warnings(reader.effective.spec)
+        return [*misspelt, *list_missing_warnings(reader, self.host.mesh_registry)]
 
     @handles
     async def _answer_runs(self, call: ReadRuns) -> list[Run]:
@@ -391,6 +395,7 @@ class TaskReads:
         sink_nodes = eligibility.list_sink_nodes(reader.live_task.needs)
         plugin_nodes = eligibility.list_outside_plugin_nodes(needs)
         task = describe_with_streams(reader)
+        task.warnings += self._list_due_warnings(reader)
         return TaskPlacement(task, nodes, reader.list_errors(), running, sink_nodes, plugin_nodes)
 
 

@@ -41,7 +41,7 @@ def wait_for_job(harness: CoreHarness) -> Job:
 
 def list_missing(harness: CoreHarness, task: str) -> dict[int, str]:
     reader = harness.get_reader(task)
-    return select_missing(collect_due_outcomes(reader.facts, ()), reader.effective.spec)
+    return select_missing(collect_due_outcomes(reader.live_task, reader.facts), reader.effective.spec)
 
 
 def test_a_retry_and_a_restarted_node_keep_the_due_time(harness: CoreHarness) -> None:
@@ -103,3 +103,24 @@ def test_failed_and_skipped_times_stay_missing_when_their_runs_are_pruned(harnes
         harness.end_job(wait_for_job(harness), written=1)
         harness.advance(1)
     assert list_missing(harness, task) == {times[2]: "skipped"}
+
+
+def test_the_waiting_times_of_a_cancelled_period_stay_missing(harness: CoreHarness) -> None:
+    harness.core.scheduler.keep_runs = 4
+    task = submit_task(harness)
+    past = [harness.wall - day * 86_400_000 for day in range(5, 0, -1)]
+    request_run(harness, task, "run", due_times=past)
+    harness.end_job(wait_for_job(harness), written=1)
+    harness.advance(1)
+    interrupted = wait_for_job(harness)
+    harness.send_command(task, "cancel")
+    harness.advance(1)
+    harness.end_job(interrupted, "stopped")
+    harness.advance(1)
+    assert list_missing(harness, task) == dict.fromkeys(past[1:], "cancelled")
+
+    request_run(harness, task, "run", due_times=[past[2]])
+    for _ in range(12):
+        harness.end_job(wait_for_job(harness), written=1)
+        harness.advance(1)
+    assert list_missing(harness, task) == dict.fromkeys([past[1], *past[3:]], "cancelled")
