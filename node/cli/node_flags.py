@@ -97,7 +97,8 @@ def _write_new_key(path: Path) -> int:
     key = generate_cluster_key()
     next_step = (
         f"start the first node on this host with: collect-node --key-file {path}\n"
-        f"then copy the key to the other hosts, and start them with: collect-node --key-file {path} --seed HOST"
+        "then copy the key to the other hosts, and start them with the same command\n"
+        "nodes on one LAN find each other; on other networks, add --seed with the address of this host"
     )
     if status := _write_new_file(path, key.to_text() + "\n", next_step, mode=0o600):
         return status

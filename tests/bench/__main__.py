@@ -50,7 +50,7 @@ BENCHMARKS = {
     "tenants": "what a token costs, and how tenants share three nodes",
     "top": "CPU time of `collect top` and of the nodes that it watches, against 3.4.0 and with a small backlog",
     "warming": "how long a small run of a real tap takes, with and without preparation",
-    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes README.md and performance.md",
+    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes performance.md",
 }
 """The modules of this folder that are programs of their own."""
 LOADS: dict[str, dict[str, Any]] = {

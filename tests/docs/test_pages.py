@@ -253,6 +253,17 @@ def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().splitlines()) <= 128
 
 
+@pytest.mark.parametrize(
+    "pattern",
+    [r"(?s)```.*?```", r"(?<!`)`[^`\n]+`(?!`)", r"\]\((?!README)([^)]+)\)", r"\d+(?:[.,]\d+)*"],
+    ids=["blocks", "commands", "links", "figures"],
+)
+def test_the_chinese_readme_agrees_with_the_english_one(pattern: str) -> None:
+    """Only the English one is run, and has its links checked. A sentence may have its parts in another order."""
+    english, chinese = ((ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "README.zh-CN.md"))
+    assert sorted(re.findall(pattern, chinese)) == sorted(re.findall(pattern, english))
+
+
 def test_the_pages_for_users_stay_within_their_budget() -> None:
     """If this fails, replace text instead of adding to it."""
     pages = [page for page in DOCS.rglob("*.md") if not page.is_relative_to(DOCS / "internals")]

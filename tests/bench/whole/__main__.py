@@ -1,7 +1,7 @@
 """`make bench ONLY=whole`: what a user waits for. Times `collect copy`, start included, against the native tool.
 
 The two take turns, and the fastest round of each counts. Every value of every copy is compared with its source.
-Without `--jobs` it runs all jobs, and writes their figures into README.md and docs/internals/performance.md.
+Without `--jobs` it runs all jobs, and writes their figures into docs/internals/performance.md.
 With `AGAINST=REVISION`, the command of that Git revision takes turns with them too.
 It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL, MariaDB and pgloader.
 """

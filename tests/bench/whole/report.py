@@ -84,8 +84,6 @@ def write_pages(results: Mapping[str, Result], machine: str) -> None:
     ]
     replace_block(ROOT / "docs" / "internals" / "performance.md", "whole", "\n".join([summary, "", *lines]))
     (ROOT / "docs" / "internals" / "whole.svg").write_text(render_chart(results))
-    image = "![Seconds for each job: collect copy against DuckDB, pg_dump, pgloader and dlt](docs/internals/whole.svg)"
-    replace_block(ROOT / "README.md", "whole", f"{summary}\n{image}")
 
 
 def render_chart(results: Mapping[str, Result]) -> str:
