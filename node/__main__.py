@@ -1,7 +1,6 @@
 """`collect-node`: start a node and run it until it receives a stop signal."""
 
 import asyncio
-import contextlib
 import gc
 import logging
 import os
@@ -13,7 +12,6 @@ from collect_node.platform import find_unsupported
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
 from collect_node.platform.machine import is_root_user
 from collect_node.platform.processes import replace_process
-from collect_node.platform.sockets import send_datagram
 from node.cli.node_flags import (
     JOIN_VARIABLE,
     UPSTREAM_VARIABLE,
@@ -24,6 +22,7 @@ from node.cli.node_flags import (
     strip_join_token,
 )
 from node.config.config import Config, ConfigError, load_config
+from node.systemd import extend_watchdog, feed_watchdog, notify_systemd
 from node.terminal.startup import announce_start
 
 if TYPE_CHECKING:
@@ -124,6 +123,7 @@ async def _serve_until_stopped(
     for number in list_stop_signals():
         handle_signal(number, stop.set)
     await _start_node(app)
+    feed_watchdog(asyncio.get_running_loop())
     schedule_garbage_sweeps(asyncio.get_running_loop().call_later, MAX_NODE_SWEEP_BLOCKS)
 
     while True:
@@ -136,11 +136,12 @@ async def _serve_until_stopped(
             return await _stop_node(app)
 
         announce_ready = announce_start(config.http.bind.port)
-        await app.stop()
-        app = NodeApp(config, join=token, own_address=own_address, online_since=app.online_since)
-        gc.unfreeze()  # or the state of the stopped node would stay in memory
-        gc.collect()
-        await _start_node(app)
+        with extend_watchdog():
+            await app.stop()
+            app = NodeApp(config, join=token, own_address=own_address, online_since=app.online_since)
+            gc.unfreeze()  # or the state of the stopped node would stay in memory
+            gc.collect()
+            await _start_node(app)
 
 
 async def _start_node(app: "NodeApp") -> None:
@@ -178,14 +179,6 @@ async def _stop_node(app: "NodeApp") -> int:
     print("leaving the mesh", flush=True)
     await app.stop(resign=True)
     return 0
-
-
-def notify_systemd(state: str) -> None:
-    """Tell systemd the node's state, if its unit has `Type=notify`. See sd_notify(3)."""
-    address = os.environ.get("NOTIFY_SOCKET", "")
-    if address.startswith(("/", "@")):
-        with contextlib.suppress(OSError):
-            send_datagram(address.replace("@", "\0", 1), state.encode())
 
 
 def configure_logging(config: Config) -> None:

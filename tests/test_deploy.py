@@ -6,15 +6,18 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 
-from node.__main__ import notify_systemd
 from node.config.config import load_config
+from node.systemd import START_MICROSECONDS, extend_watchdog, notify_systemd
+from tests.scenarios.mesh import Mesh
 from tests.support.deploy_examples import DEPLOY
+from tests.support.waiting import HANG_TIMEOUT
 
 UNIT = DEPLOY / "collect-node.service"
 
@@ -85,3 +88,29 @@ async def test_the_service_manager_is_notified(tmp_path: Path, monkeypatch: pyte
         notify_systemd("READY=1")
         assert await asyncio.get_running_loop().sock_recv(manager, 100) == b"READY=1"
     notify_systemd("STOPPING=1")  # nobody listens: no error
+
+
+@pytest.fixture
+def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
+    """The socket of a service manager whose watchdog waits for one second."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(f"\0{tmp_path}")
+        manager.settimeout(HANG_TIMEOUT)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"@{tmp_path}")
+        monkeypatch.setenv("WATCHDOG_USEC", "1000000")
+        yield manager
+
+
+@pytest.mark.processes
+@pytest.mark.core
+async def test_a_node_keeps_feeding_the_watchdog(manager: socket.socket, tmp_path: Path) -> None:
+    async with Mesh(tmp_path, ["a"]):
+        with manager:  # closed before the node stops, as nobody reads it any more
+            assert [manager.recv(100) for _ in range(4)] == [b"READY=1", *[b"WATCHDOG=1"] * 3]
+
+
+def test_a_node_that_starts_again_gets_the_time_of_a_start(manager: socket.socket) -> None:
+    assert f"TimeoutStartSec={START_MICROSECONDS // 60_000_000}min" in UNIT.read_text()
+    with extend_watchdog():
+        assert manager.recv(100) == f"WATCHDOG_USEC={START_MICROSECONDS}".encode()
+    assert manager.recv(100) == b"WATCHDOG_USEC=1000000"

@@ -65,6 +65,14 @@ UNDER_SYSTEMD = """
 systemctl restart collect-node
 cp -r /etc/skel/work/examples /srv/collect
 sudo -Hu collect /opt/collect-node/bin/collect submit /srv/collect/examples/weather.toml --wait
+mkdir /etc/systemd/system/collect-node.service.d
+printf '[Service]\\nWatchdogSec=10s\\n' > /etc/systemd/system/collect-node.service.d/short.conf
+systemctl daemon-reload; systemctl restart collect-node; sleep 25
+echo "while it runs: $(systemctl show -p NRestarts collect-node)"
+systemctl kill --kill-whom=main --signal=STOP collect-node
+until [ "$(systemctl show -p NRestarts --value collect-node)" = 1 ]; do sleep 1; done
+until systemctl is-active collect-node; do sleep 1; done
+echo "restarted after a hang"
 """
 
 
@@ -793,3 +801,5 @@ def test_install_under_systemd(debian: Path) -> None:
     print(output := (debian / "said").read_text())
     assert re.search(r"first +alive", output)
     assert re.search(r"succeeded +100% +26,115 rows", output)
+    assert "while it runs: NRestarts=0" in output
+    assert "restarted after a hang" in output
