@@ -32,7 +32,7 @@ async def test_a_missed_week_is_filled_in(tmp_path: Path, mysql: ScratchDatabase
 
     async with Mesh(tmp_path, "a") as mesh:
         (node,) = mesh.nodes
-        (mesh.root / "orders.toml").write_text(*read_blocks(PAGE, "toml"))
+        (mesh.root / "orders.toml").write_text(*read_blocks(PAGE, "toml daily"))
         env = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "HOME": str(tmp_path),

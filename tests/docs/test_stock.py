@@ -24,6 +24,7 @@ BLOCKS = {
     ("connections.md", "toml connections"): 1,  # test_connections.py
     ("application.md", "python"): 5,  # test_application.py
     ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
+    ("daily-loads.md", "toml daily"): 1,  # test_daily_loads.py
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
