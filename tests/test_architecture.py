@@ -40,7 +40,7 @@ IMPURE_MODULES = {
 IMPORT_ORDER = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
-    "node.site_calls",
+    "node.site_calls", "node.systemd",
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.mesh",
     "node.mesh.transport", "node.mesh.membership", "node.core",
     "node.backup", "node.remote", "node.row_comparison", "node.execution",

@@ -108,7 +108,8 @@ def test_a_name_takes_a_new_delay_only_after_its_task_is_deleted(node: RunningNo
 def test_an_invalid_delay_is_explained(node: RunningNode, delay: Any, fields: dict[str, str], message: str) -> None:
     with pytest.raises(ProblemError) as refused:
         Client(node.url).submit({**SMALL_TASK, **fields}, delay=delay)
-    assert refused.value.problem.status == 400
+    is_malformed = "is not valid" in message
+    assert refused.value.problem.status == (400 if is_malformed else 422)
     assert refused.value.problem.detail.startswith(message)
 
 

@@ -11,18 +11,21 @@ from typing import Annotated, Any
 
 import msgspec
 
-from node.api.signature import From
+from node.api.signature import From, Param
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from node.core.user_facts import Submission, hash_specs
-from node.problems import build_parameter_error
+from node.problems import build_parameter_error, build_refusal
 from node.spec.check import encode_spec
 from node.spec.effective import decode_spec
 from node.spec.schedule import MAX_INTERVAL
 from node.spec.units import DURATION_FORM, parse_duration
 
+_NUMBER = r"[0-9]+(\.[0-9]+)?"
+_DelayText = Annotated[str, msgspec.Meta(pattern=rf"^({_NUMBER}|({_NUMBER}(ms|s|m|h|d|w))+)$")]
 
-def _parse_delay(delay: str | None = None) -> int | None:
+
+def _parse_delay(delay: Annotated[str | None, Param(shape=_DelayText)] = None) -> int | None:
     """Convert the parameter `delay` to milliseconds.
 
     Args:
@@ -44,7 +47,7 @@ def _parse_delay(delay: str | None = None) -> int | None:
         raise build_parameter_error("delay", f"{shown!r} is not valid; give {DURATION_FORM}", value=shown) from None
     if seconds > MAX_INTERVAL:
         message = f"{shown!r} is more than 366d; for a later start, give the time as the task's `schedule`"
-        raise build_parameter_error("delay", message, value=shown)
+        raise build_refusal(422, "invalid", f"delay: {message}")
     return round(seconds * 1000)
 
 
@@ -59,7 +62,7 @@ def set_start_time(task_file: Any, delay_ms: int) -> None:
     if task_file.get("schedule") is not None:
         schedule = str(task_file["schedule"])[:64]
         message = f"cannot be combined with the task's schedule {schedule!r}; remove one of them"
-        raise build_parameter_error("delay", message, value=f"{delay_ms / 1000:g}s")
+        raise build_refusal(422, "invalid", f"delay: {message}")
     task_file["schedule"] = format_timestamp(read_wall_ms() + delay_ms)
 
 
