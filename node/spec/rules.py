@@ -221,9 +221,9 @@ def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
         for name in names:
             if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
-    elif (spec.schedule or "").startswith(INTERVAL_PREFIX) and not (
-        accepts_timezone or problems.has_error_at("/timezone")
-    ):
+
+    is_interval = (spec.schedule or "").startswith(INTERVAL_PREFIX)
+    if is_interval and not accepts_timezone and not problems.has_error_at("/timezone"):
         remedy = 'remove it, or use cron, such as "0 6 * * *"'
         problems.add("/timezone", "has no effect on an interval", remedy=remedy)
 

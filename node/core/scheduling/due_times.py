@@ -96,11 +96,12 @@ def collect_due_outcomes(task: LiveTask, facts: TaskFacts) -> DueOutcomes:
     outcomes = merge.fold_runs(facts, _add_run_outcomes, _merge_outcomes({}, pruned), frozenset(task.replay_runs))
 
     # A run that was cancelled while it waited has no fact.
-    cancelled = [
-        (request.due_ms, "cancelled")
-        for request in task.desired.requests
-        if request.due_ms is not None and task.is_cancelled(request) and not task.has_run_ended(request.run)
-    ]
+    cancelled = []
+    for request in task.desired.requests:
+        if request.due_ms is None or task.has_run_ended(request.run):
+            continue
+        if task.is_cancelled(request):
+            cancelled.append((request.due_ms, "cancelled"))
     return _merge_outcomes(outcomes, cancelled)
 
 

@@ -43,7 +43,8 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
         runs = "the run" if len(period) == 1 else f"{len(period):,} runs"
         outcome = " or ".join(sorted({_OUTCOME_WORDS[missing[due_ms]] for due_ms in period}))
         remedy = f"run `collect run {ref} --due {due}`"
-        if repeats_rows(spec) and any(missing[due_ms] == "partial" for due_ms in period):
+        has_stored_rows = any(missing[due_ms] == "partial" for due_ms in period)
+        if has_stored_rows and repeats_rows(spec):
             remedy = f"the task appends, so delete the rows that arrived, and then {remedy}"
         warnings.append(f"{MISSING_RUNS}{runs} due {due} ({outcome}); {remedy}")
     if earlier := sum(map(len, periods[:-MAX_LISTED_PERIODS])):
