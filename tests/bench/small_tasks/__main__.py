@@ -30,6 +30,8 @@ TABLE = re.compile(r"(?<=<!-- make bench ONLY=small-tasks -->\n).*?(?=<!-- end -
 REAL_TASKS = 4000
 FETCH_TASKS = 8000
 EMPTY_TASKS = 100_000
+MESH_SIZES = (1, 3, 10)
+TASKS_PER_NODE = 4000
 MAX_LATENCY_MS = 100
 PACE = 10_000
 """Empty tasks a second. A slow host gets two thirds of its highest rate instead."""
@@ -70,6 +72,22 @@ async def report_three_nodes(lab: Lab) -> AsyncIterator[Figure]:
     cost, loop = await _measure_real_load(lab, nodes=3)
     yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=8)
     yield _make_latency_figure("status during real, on three nodes", cost.latencies["status"])
+
+
+async def report_growth(lab: Lab) -> AsyncIterator[Figure]:
+    """Show how the cost of a real task grows with the mesh, apart from what its nodes spend without tasks."""
+    for nodes in MESH_SIZES:
+        async with run_database("PostgreSQL") as sink:
+            loop = await measure_plain_loop(lab, sink)
+            cost = await meters.measure_mesh_cost(lab, sink, nodes, TASKS_PER_NODE)
+
+        mesh = f"mesh of {nodes}"
+        remark = (
+            f"{cost.rate:,.0f} tasks/s, {cost.task_cpu * 1000:.2f} ms each, {cost.main_cpu * 1000:.2f} ms of it in "
+            f"main processes; {cost.total_cpu * 1000:.2f} ms with the idle cost"
+        )
+        yield Figure(f"{mesh}, an idle node", 100 * cost.idle_cpu, "% of a core")
+        yield Figure(f"{mesh}, real without the idle cost", cost.task_cpu / loop, LOOP, remark)
 
 
 async def report_responses(lab: Lab) -> AsyncIterator[Figure]:
@@ -205,6 +223,7 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "variants": report_variants,
     "folder": report_folder_growth,
     "three-nodes": report_three_nodes,
+    "growth": report_growth,
     "single": report_single_submits,
     "paced": report_paced_submits,
     "sinks": report_sinks,

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import multiprocessing
 import socket
+import string
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
@@ -116,7 +117,7 @@ class Lab:
         `config`: more sections of node.toml.
         """
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-            mesh = Mesh(Path(folder), "abc"[:nodes], place=lambda _: LAN_SETUP)
+            mesh = Mesh(Path(folder), string.ascii_lowercase[:nodes], place=lambda _: LAN_SETUP)
             mesh.config.write_text(mesh.config.read_text() + _CONFIG + config)
             mesh.config.with_name("jobs.py").write_text(_CODE)
             async with mesh, mesh.nodes[0].open_client() as client:

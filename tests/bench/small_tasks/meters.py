@@ -38,6 +38,8 @@ CHANGE_INTERVAL = 0.1
 """Seconds between two changes whose way to all nodes is timed."""
 READ_INTERVAL = 0.005
 """Seconds after which a node that does not show a change yet is asked again."""
+IDLE_SECONDS = 10.0
+"""How long a mesh without tasks is measured."""
 PEERS_PYTHON = ROOT / ".venv-peers/bin/python"
 
 
@@ -79,16 +81,85 @@ async def measure_load(lab: Lab, load: Load) -> Cost:
     async with lab.run_mesh(load.nodes, load.sink) as mesh, mesh.nodes[0].open_client() as client:
         warm_tasks = await _warm_up(mesh, lambda number: load.build_task(count + number))
 
-        async with probe_mesh([node.url for node in mesh.nodes], load.requests) as latencies:
-            began, (cpu_before, main_before) = time.monotonic(), read_cpu_seconds(mesh)
+        async def run_tasks() -> None:
             await _submit_tasks(mesh, lines, is_bulk=load.is_bulk, pace=load.pace)
             await _wait_for_successes(client, warm_tasks + count)
-            seconds, (cpu, main) = time.monotonic() - began, read_cpu_seconds(mesh)
+
+        async with probe_mesh([node.url for node in mesh.nodes], load.requests) as latencies:
+            usage = await _measure_usage(mesh, run_tasks())
 
     if load.sink is not None:
         rows = await load.sink.count_rows()
         assert rows == warm_tasks + count, f"{rows} rows of {warm_tasks + count} tasks"
-    return Cost(count / seconds, (cpu - cpu_before) / count, (main - main_before) / count, latencies)
+    return Cost(count / usage.seconds, usage.cpu / count, usage.main_cpu / count, latencies)
+
+
+class MeshCost(NamedTuple):
+    """What a mesh costs with and without work.
+
+    Attributes:
+        idle_cpu: The CPU seconds of one node in a second without tasks.
+        task_cpu: The CPU seconds of all nodes for one task, without what they would have spent in that time anyway.
+        main_cpu: The part of `task_cpu` that the main processes take.
+        total_cpu: The CPU seconds of all nodes for one task, including their idle cost.
+        rate: Tasks a second.
+    """
+
+    idle_cpu: float
+    task_cpu: float
+    main_cpu: float
+    total_cpu: float
+    rate: float
+
+
+async def measure_mesh_cost(lab: Lab, sink: Sink, nodes: int, tasks_per_node: int) -> MeshCost:
+    """Measure the idle cost of a mesh, and the cost of real tasks on top of it.
+
+    A first load of the same size is not measured, so that every node has started and used all its workers. The number
+    of tasks grows with the mesh, as it does for users. Fails if a task fails or a row is missing.
+    """
+    count = lab.scale_count(tasks_per_node * nodes)
+    first_lines = _encode_tasks(sink.build_real_task, range(count))
+    measured_lines = _encode_tasks(sink.build_real_task, range(count, 2 * count))
+    async with lab.run_mesh(nodes, sink) as mesh, mesh.nodes[0].open_client() as client:
+        warm_tasks = await _warm_up(mesh, lambda number: sink.build_real_task(2 * count + number))
+        await _submit_tasks(mesh, first_lines)
+        await _wait_for_successes(client, warm_tasks + count)
+        await asyncio.sleep(SETTLE_SECONDS)
+
+        idle = await _measure_usage(mesh, asyncio.sleep(IDLE_SECONDS))
+
+        async def run_tasks() -> None:
+            await _submit_tasks(mesh, measured_lines)
+            await _wait_for_successes(client, warm_tasks + 2 * count)
+
+        busy = await _measure_usage(mesh, run_tasks())
+
+    rows = await sink.count_rows()
+    assert rows == warm_tasks + 2 * count, f"{rows} rows of {warm_tasks + 2 * count} tasks"
+    idle_share = busy.seconds / idle.seconds
+    return MeshCost(
+        idle_cpu=idle.cpu / idle.seconds / nodes,
+        task_cpu=(busy.cpu - idle.cpu * idle_share) / count,
+        main_cpu=(busy.main_cpu - idle.main_cpu * idle_share) / count,
+        total_cpu=busy.cpu / count,
+        rate=count / busy.seconds,
+    )
+
+
+class _Usage(NamedTuple):
+    """The seconds that a step took, and the CPU seconds of all processes of the nodes and of their main ones."""
+
+    seconds: float
+    cpu: float
+    main_cpu: float
+
+
+async def _measure_usage(mesh: Mesh, step: Awaitable[object]) -> _Usage:
+    began, (cpu_before, main_before) = time.monotonic(), read_cpu_seconds(mesh)
+    await step
+    seconds, (cpu, main) = time.monotonic() - began, read_cpu_seconds(mesh)
+    return _Usage(seconds, cpu - cpu_before, main - main_before)
 
 
 async def measure_waits(lab: Lab, nodes: int, tasks: int) -> list[float]:

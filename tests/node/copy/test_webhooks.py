@@ -48,7 +48,7 @@ def test_an_incremental_copy_posts_only_new_and_refused_rows(hook: Hook) -> None
         hook.posted.clear()
         done = run_copy("in.db", hook.url, "--table", "t", "--incremental", "id", *options)
         assert done.returncode == code, done.stdout + done.stderr
-        return hook.posted
+        return sorted(hook.posted)  # the shards of a table post their rows side by side
 
     source = Path("in.db")
     query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
