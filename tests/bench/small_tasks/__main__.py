@@ -1,4 +1,4 @@
-"""Measures small tasks in about twenty minutes, and fails if a figure misses its limit.
+"""Measures small tasks in about half an hour, and fails if a figure misses its limit.
 
 A "real" task has named connections, a token, a transform, a rate key and a priority. It makes one GET, and upserts one
 row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "empty" task does neither.
