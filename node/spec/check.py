@@ -91,7 +91,14 @@ _STEPS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if f
 encode_spec = msgspec.json.Encoder(order="deterministic").encode
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
-_TIME_PLACEHOLDER = re.compile(rb"\{\s*[A-Za-z_]\w*\s*[-+:]|\{now\}")
+_TIME_PLACEHOLDER = re.compile(
+    rb"""
+    \{now[:}]
+    | \{\s*[A-Za-z_]\w*\s*[-+]\s*[0-9]                     # a name with an offset, such as {due-1d
+    | \{\s*[A-Za-z_]\w*\s*:[^{}]*(?:%|epoch|yyyy|YYYY)     # a name with the format of a time, unlike GraphQL's {id:7}
+    """,
+    re.VERBOSE,
+)
 _LATE_COMMITS = (
     "incremental.lag: the source cannot see open transactions, so a row that is committed after one with a higher "
     'cursor value may never be collected; set lag to the duration of your longest transaction, such as "5m"'

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collect_node.schema.spec import TaskSpec
-from node.spec.check import CheckedSpec
+from node.spec.check import CheckedSpec, may_have_time_placeholder
 from node.spec.due import fill_due, format_due
 from node.spec.due_rules import list_due_times, list_misspelling_warnings
 from node.spec.problems import InvalidSpec
@@ -160,6 +160,23 @@ def test_a_cached_shape_does_not_let_a_misspelling_pass() -> None:
     task = {"source": API | {"params": {"d": "1"}}, "sink": TABLE}
     shapes.check_in_full(msgspec.json.encode(task))
     assert shapes.check_by_shape(msgspec.json.encode(task | {"source": API | {"params": {"d": "{now-1d:%F}"}}})) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("{due:%F}", True),
+        ("{due:epoch}", True),
+        ("{ due - 1d }", True),
+        ("{today:YYYY-MM}", True),
+        ("{now}", True),
+        ("{now:iso}", True),
+        ("{order(where: {id: 7}) {total}}", False),
+        ("{due:ASC}", False),
+    ],
+)
+def test_only_texts_like_a_time_placeholder_lose_the_fast_check_of_a_batch(text: str, expected: bool) -> None:
+    assert may_have_time_placeholder(msgspec.json.encode({"body": text})) is expected
 
 
 def test_warnings() -> None:
