@@ -94,7 +94,7 @@ class Node:
         self.log = folder / f"{name}.log"
         self.id = self.url = self.token = ""
         self.use_setup(place or NodeSetup())
-        self._config = config
+        self.config = config
         self.program = COMMAND
         self.tree: Path | None = None
         """The source tree that the next start runs; None: this one."""
@@ -113,7 +113,7 @@ class Node:
     def build_command(self, *more: str) -> list[str]:
         where = [
             "--config",
-            self._config,
+            self.config,
             "--data-dir",
             self.data,
             "--http",

@@ -44,7 +44,7 @@ class SiteNode(Node):
     def configure(self, upstream: Mapping[str, Any], more: str = "") -> None:
         """Write its node.toml for the next start. `upstream`: the keys of that section. `more`: other sections."""
         keys = "".join(f"{key} = {msgspec.json.encode(value).decode()}\n" for key, value in upstream.items())
-        self._config.write_text(
+        self.config.write_text(
             f'[resources]\nworkers = 1\n[roots.default]\npath = "{self.root}"\n{more}\n[upstream]\n{keys}'
         )
 

@@ -55,7 +55,8 @@ def explain_ineligible_node(
     """Return human-readable reasons why a node cannot run a task. The list is empty if it can.
 
     Args:
-        region: The steward's region. The task stays there unless it names a region or nodes.
+        region: The steward's region. The task stays there unless it names a region or nodes, or unless the node with
+            its local files is elsewhere, as after that node was given another region.
         drained: Whether the node is paused because it is drained.
 
     """
@@ -83,10 +84,16 @@ def explain_ineligible_node(
     if needs.roots:
         reasons += explain_missing_roots(node, info, needs, is_excluded=bool(mismatches))
 
-    placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
-    if region and info.region not in ("", region) and not placed:
+    is_placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
+    is_abroad = region and info.region not in ("", region)
+    if is_abroad and not is_placed and not _has_local_files(node, info, needs):
         reasons.append(f"is in region {info.region}; the task stays in region {region}")
     return reasons + mismatches
+
+
+def _has_local_files(node: NodeId, info: NodeInfo, needs: TaskRequirements) -> bool:
+    """Check whether the task uses a folder that only this node has, so that it cannot run anywhere else."""
+    return node == needs.origin and any(not info.roots.get(name, (False, ""))[0] for name in needs.roots)
 
 
 def _explain_missing_plugin(name: str, info: NodeInfo) -> str:

@@ -207,15 +207,16 @@ class SchedulerState:
         return request
 
     def can_run_in_region(self, task: LiveTask) -> bool:
-        """Check whether the task may run in this node's region.
+        """Check whether a steward in this node's region may run the task.
 
         It may if that is its home region. A steward in another region has taken over from a dead home region, and may
-        run the task unless `placement.region` names another. A task with `on_partition = "pause"` also waits until the
-        home region has no voters left, because this node cannot tell a dead region from an unreachable one.
+        run the task unless `placement.region` pins it to its home. If that names a third region, the steward leases the
+        jobs to the nodes there. A task with `on_partition = "pause"` also waits until the home region has no voters
+        left, because this node cannot tell a dead region from an unreachable one.
         """
         if task.id.region == self.region:
             return True
-        if task.effective.spec.placement.region not in (None, self.region):
+        if task.effective.spec.placement.region == task.id.region:
             return False
         return not task.needs_quorum or self.is_region_empty(task.id.slot)
 
