@@ -31,34 +31,55 @@ def describe_takeover(region: Region) -> str | None:
         return f"its tasks start elsewhere once no region has reached it for {round(region.takeover_in_s):,} s"
     if region.takeover_in_s > 0:
         return f"its tasks start elsewhere in {max(1, round(region.takeover_in_s)):,} s"
-    return "its tasks have been taken over"
+    return "its tasks were taken over, but may still run there"
 
 
 def format_conflict(conflict: Conflict) -> list[str]:
     """Format a conflict as a heading and indented lines. They contain names and values as users wrote them."""
-    title = f"{conflict.kind} {conflict.name}"
-    if conflict.kind != "tenant" and conflict.tenant not in (None, "default"):
-        title += f" of tenant {conflict.tenant}"
-
-    # A token that a revoked token has created stays valid, so it must not be called lost.
-    second_label = "valid" if conflict.kind == "token" else "lost"
-    lines = [
-        f"{title}  (id {conflict.id})",
-        *_format_change("kept", conflict.kept),
-        *_format_change(second_label, conflict.lost),
-    ]
+    lines = [f"{name_conflict(conflict)}  (id {conflict.id})"]
+    for label, change in _label_changes(conflict):
+        lines += [f"  {label:<8}{_describe_action(change)}", f"  {'':<8}{_describe_author(change)}"]
     if conflict.remedy:
         lines.append(f"  remedy  {conflict.remedy}")
     return lines
 
 
-def _format_change(label: str, change: ConflictChange) -> list[str]:
-    what = change.action
-    if change.value is not None:
-        value = msgspec.json.encode(change.value).decode()
-        what += f": {value[:MAX_VALUE_LENGTH]}…" if len(value) > MAX_VALUE_LENGTH else f": {value}"
+def summarize_conflict(conflict: Conflict) -> str:
+    """Say in one paragraph what `format_conflict` shows below its heading."""
+    sentences = [
+        f"{label.capitalize()}: {_describe_action(change)} {_describe_author(change)}."
+        for label, change in _label_changes(conflict)
+    ]
+    if conflict.remedy:
+        sentences.append(f"Remedy: {conflict.remedy}")
+    return f"{' '.join(sentences)} (id {conflict.id})"
 
+
+def name_conflict(conflict: Conflict) -> str:
+    """Return the kind and the name of the object that both sides have changed, such as "setting rates.api"."""
+    title = f"{conflict.kind} {conflict.name}"
+    if conflict.kind != "tenant" and conflict.tenant not in (None, "default"):
+        title += f" of tenant {conflict.tenant}"
+    return title
+
+
+def _label_changes(conflict: Conflict) -> list[tuple[str, ConflictChange]]:
+    # A token that a revoked token has created stays valid, so it must not be called lost.
+    second_label = "valid" if conflict.kind == "token" else "lost"
+    return [("kept", conflict.kept), (second_label, conflict.lost)]
+
+
+def _describe_action(change: ConflictChange) -> str:
+    if change.value is None:
+        return change.action
+    value = msgspec.json.encode(change.value).decode()
+    if len(value) > MAX_VALUE_LENGTH:
+        value = f"{value[:MAX_VALUE_LENGTH]}…"
+    return f"{change.action}: {value}"
+
+
+def _describe_author(change: ConflictChange) -> str:
     origin = {"by": change.who, "on": change.node, "in region": change.region}
     parts = [f"{word} {name}" for word, name in origin.items() if name]
     parts.append(f"at {datetime.fromisoformat(change.at):%Y-%m-%dT%H:%M:%SZ}")
-    return [f"  {label:<8}{what}", f"  {'':<8}{' '.join(parts)}"]
+    return " ".join(parts)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from collect_node.region_status import format_conflict
+from collect_node.region_status import format_conflict, summarize_conflict
 from collect_node.schema.cluster import Conflict, ConflictChange, Region
 from tests.support.live_view import render_small
 from tests.tui.shapes import make_cluster, make_node, make_snapshot
@@ -39,7 +39,7 @@ def make_cut(takeover_in_s: float | None) -> Snapshot:
     [
         (41.6, "its tasks start elsewhere in 42 s"),
         (0.2, "its tasks start elsewhere in 1 s"),
-        (0, "its tasks have been taken over"),
+        (0, "its tasks were taken over, but may still run there"),
         (None, "too few regions answer here to take over its tasks"),
     ],
 )
@@ -77,3 +77,7 @@ def test_a_token_that_stays_valid_is_not_called_lost() -> None:
         "          at 2026-01-01T10:20:30Z",
         "  remedy  collect access revoke spare",
     ]
+    assert summarize_conflict(conflict) == (
+        "Kept: revoked the token bob by alice on berlin in region eu at 2026-01-01T10:20:30Z. "
+        "Valid: created the token spare at 2026-01-01T10:20:30Z. Remedy: collect access revoke spare (id c1)"
+    )

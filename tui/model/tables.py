@@ -6,7 +6,7 @@ import msgspec
 from rich.text import Text
 
 from collect_node._plugin.faults import name_host, put_reason_first
-from collect_node.region_status import format_conflict
+from collect_node.region_status import name_conflict, summarize_conflict
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Conflict, ConflictChange, ResourceUse
 from collect_node.schema.tasks import TERMINAL, FailureGroup, Run
@@ -178,18 +178,16 @@ def build_conflict_table(conflicts: Sequence[Conflict]) -> PageContent:
         )
 
     def build_row(conflict: Conflict) -> PageRow:
-        heading, *lines = format_conflict(conflict)
         # A token that a revoked token has created stays valid, so it must not be called lost.
         lost = render_change(conflict.lost, "warn")
         if conflict.kind == "token":
             lost = join_texts([render_plain("still valid:", "bad"), lost])
-        cells = (render_plain(heading.partition("  (id")[0]), render_change(conflict.kept, ""), lost)
+        cells = (render_plain(name_conflict(conflict)), render_change(conflict.kept, ""), lost)
 
         commands: dict[str, Command] = {}
         if conflict.may_dismiss:
             commands["d"] = RowCommand("dismiss", conflict.id, f"dismiss the conflict of {conflict.name}")
-        detail = " ".join(" ".join(line.split()) for line in lines)
-        return PageRow(cells, f"{detail} (id {conflict.id})", commands=commands)
+        return PageRow(cells, summarize_conflict(conflict), commands=commands)
 
     columns = (name_column("what"), Column("kept", min_width=16, max_width=60), text_column("lost"))
     return _build_table(columns, map(build_row, conflicts), "There are no conflicts.")

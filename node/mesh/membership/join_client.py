@@ -191,7 +191,8 @@ async def _await_reply(client: SyncSocket, monitor: SyncSocket, address: str, de
                 raise JoinFailed(
                     JoinReason.WRONG_KEY,
                     f"{address} refused the key: it belongs to another mesh, it is not a join port, or the "
-                    "mesh's key was rotated; get a new token from a member of the mesh that you want to join. "
+                    "mesh's key was rotated; copy the key file from a member of the mesh that you want to join, or get "
+                    "a new token there. A seed needs no port, or else the mesh port (8701), not that of HTTP. "
                     "If the network was just interrupted, try again first: a broken connection looks the same",
                 ) from None
         await asyncio.sleep(POLL_INTERVAL)
