@@ -33,6 +33,7 @@ from node.runtime.compaction import CompactionPolicy
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
+from node.runtime.last_region import record_region
 from node.runtime.locks import Locks
 from node.runtime.mesh_plugins import MeshRegistry
 from node.runtime.quotas import Quotas
@@ -141,9 +142,14 @@ class LocalNode(abc.ABC):
             self.core, self._storage, compaction, send=self._send_to_peer, on_notice=self._on_notice
         )
 
-        self.driver.load_state(folder)
+        try:
+            self.driver.load_state(folder)
+        except BaseException:
+            self._storage.submissions.archive.close()  # or SQLite's temporary files would stay in the data directory
+            raise
         self._data.record_version(self.version, upgraded=False)
         increment_boot(folder, self._boot - 1)  # only now: a start that is refused for a damaged log changes nothing
+        record_region(folder, self.core.config.region)
 
     async def _start_runner(self, stack: AsyncExitStack) -> Runner:
         """Start the workers, then the core that gives them jobs."""

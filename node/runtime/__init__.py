@@ -6,6 +6,7 @@
 - `health`: whether this node may own slots, and how fast it takes tasks
 - `mesh_plugins`: the outside plugins that other nodes have
 - `colours`: the colour by which dashboards tell it from the others
+- `last_region`: the region in which it ran before
 - `stop_conditions`: when it must stop by itself
 - `events`, `locks`, `quotas`, `settings`, `task_batch_index`, `task_index`, `task_logs`: what several services need
 """

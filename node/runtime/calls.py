@@ -206,7 +206,10 @@ class SlotRouter:
 
         if ownership.placement.is_region_empty(slot):
             # A region that was drained or forgotten runs no tasks. One that has been away for long still has voters.
-            return home not in ownership.regions.alive and not self.core.leases.electorates.is_region_empty(slot)
+            # So has one whose nodes have just moved to other regions, but nobody is left there either.
+            has_voters = not self.core.leases.electorates.is_region_empty(slot)
+            has_nodes = home in self.core.map_node_regions().values()
+            return has_voters and has_nodes and home not in ownership.regions.alive
         # After a partition, the steward that has taken over keeps the slot for a while, and passes the write on.
         return not (home in ownership.regions.answering and node == self.core.find_steward(slot))
 

@@ -20,7 +20,8 @@ TASKS_OF_A_KIND = 6
 async def _run_again(node: Node, task: Task) -> Task:
     """Run a task once more, and return it when that run has succeeded."""
     async with node.open_client() as client:
-        await wait_until(lambda: client.control_task(task.id, "run"), f"the mesh accepts a run of {task.name}")
+        answer = await wait_until(lambda: client.control_task(task.id, "run"), f"a run of {task.name} is accepted")
+    assert not answer.warnings, "no node of the former region is left to miss a command"
 
     async def fetch_if_done() -> Task | None:
         current = await fetch_task(node, task.id)
@@ -62,12 +63,8 @@ async def test_tasks_follow_their_files_and_their_placement_when_the_nodes_get_r
             await _run_again(first, task)
             assert {shard.node for shard in await fetch_shards(first, task.id)} == {first.id}
 
-        async def is_run_confirmed() -> bool:
-            async with first.open_client() as client:
-                return not (await client.control_task(with_files[0].id, "run")).warnings
-
-        await wait_until(is_run_confirmed, "commands no longer wait for the former region", every=1.0)
-
-        await first.kill()
-        await first.start("--region", "eu")
-        assert first.log.read_text().count("this node has moved") == 1
+        for flags, warnings in ((["--region", "eu"], 1), ([], 2)):
+            first.send_signal(signal.SIGTERM)
+            await first.wait_for_exit()
+            await first.start(*flags)
+            assert first.log.read_text().count("this node has moved") == warnings

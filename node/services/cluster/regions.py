@@ -148,25 +148,11 @@ class RegionView:
 
 
 class RegionWatch:
-    """Logs when a region cannot be reached, when it answers again, and when this node starts in another region."""
+    """Logs when a region cannot be reached, and when it answers again."""
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._checks: dict[str, int] = {}
-        self._warn_if_moved()
-
-    def _warn_if_moved(self) -> None:
-        """Warn if the stored electorate has this node in another region. A forgotten `--region` would go unnoticed."""
-        own = self._core.config.region
-        stored = [
-            voter.region for voter in self._core.leases.electorates.list_candidates() if voter.id == self._core.me
-        ]
-        if stored and stored[-1] != own:
-            log.warning(
-                "this node has moved to another region",
-                region=own,
-                remedy=f"if that is a mistake, restart it with --region {stored[-1]}",
-            )
 
     def check(self) -> None:
         view = RegionView(self._core)
