@@ -223,3 +223,11 @@ def test_a_batch_shows_only_its_own_rate_key() -> None:
     snapshot = make_snapshot(batches=(make_batch(),), tasks=(task,), limits=limits)
     text = render_small(snapshot, UiState(screen="batch", batch=IMPORT))
     assert "limits shop: 37,460 tasks waiting, 49 of 50 requests/s\n" in text
+
+
+def test_a_batch_whose_nodes_do_not_answer_does_not_look_empty() -> None:
+    batch = make_batch(tasks={}, total=0, complete=False, failures=[], rate=None, eta_s=None)
+    text = render_text(make_snapshot(batches=(batch,)), ON_BATCHES)
+    assert "its nodes do not answer" in text
+    assert "0 tasks or more" not in text
+    assert "import 0 rows written" not in text

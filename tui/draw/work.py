@@ -262,7 +262,7 @@ def _build_batch_row(scene: Scene, batch: BatchStatus) -> Row:
         [
             Text.assemble(render_plain(task_batches.name_batch(batch, scene.snapshot), "strong"), (" batch", "quiet")),
             render_state(batch.state, has_symbol=True),
-            render_plain(format_count(batch.total, "task") + ("" if batch.complete else " or more"), "quiet"),
+            render_plain(task_batches.format_task_count(batch), "quiet"),
             draw_batch_progress(batch),
             render_rate(batch.rate),
             render_rate(batch.records_per_s),
@@ -274,6 +274,8 @@ def _build_batch_row(scene: Scene, batch: BatchStatus) -> Row:
 
 
 def draw_batch_progress(batch: BatchStatus) -> Cell:
+    if task_batches.are_counts_unknown(batch):
+        return render_plain("its nodes do not answer", "quiet")
     if batch.outages:
         outage = batch.outages[0]
         return render_plain(f"{outage.tasks:,} waiting: {outage.summary}", "warn")
@@ -285,7 +287,9 @@ def _describe_selection(scene: Scene, item: Work) -> Text:
     """Describe the selected row with the figures that it has no column for."""
     if isinstance(item, BatchStatus):
         name = task_batches.name_batch(item, scene.snapshot)
-        parts = [task_batches.format_batch_states(item), f"{format_count(item.records, 'row')} written"]
+        parts = [task_batches.format_batch_states(item)]
+        if not task_batches.are_counts_unknown(item):
+            parts.append(f"{format_count(item.records, 'row')} written")
     else:
         name = rows.name_task(item)
         parts = [rows.describe_task(item)]

@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from collect_node._plugin.faults import put_reason_first
+from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from tui.model.snapshot import Snapshot
@@ -28,6 +29,18 @@ def name_batch(batch: BatchStatus, snapshot: Snapshot) -> str:
     """Return the name of a batch, with its tenant if that is not the user's own."""
     own_tenant = snapshot.cluster.tenant if snapshot.cluster else None
     return batch.name if batch.tenant in ("default", own_tenant) else f"{batch.tenant}/{batch.name}"
+
+
+def are_counts_unknown(batch: BatchStatus) -> bool:
+    """Check whether all tasks of the batch are on nodes that do not answer. Its zeros would look like a loss."""
+    return not batch.complete and not batch.total
+
+
+def format_task_count(batch: BatchStatus) -> str:
+    """Say how many tasks a batch has, as far as that is known."""
+    if are_counts_unknown(batch):
+        return "tasks unknown"
+    return format_count(batch.total, "task") + ("" if batch.complete else " or more")
 
 
 def count_ended_tasks(batch: BatchStatus) -> int:
