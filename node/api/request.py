@@ -27,6 +27,7 @@ BODY_TIMEOUT = 30.0
 """Seconds allowed for a body to arrive, so that a slow sender cannot hold resources for long."""
 MAX_LIMIT = 1000
 """Maximum items on one page."""
+_OTHER_TASK_FORMATS = f"send a task file with Content-Type: {TOML}, and one task on each line to /v1/tasks/bulk"
 
 
 async def read_body(request: web.Request) -> bytes:
@@ -57,10 +58,12 @@ def decode_json(body: bytes) -> Any:
 
 def decode_task(request: web.Request, body: bytes) -> Any:
     """Decode a task from the body: TOML if the content type says so, otherwise JSON."""
+    is_toml = request.content_type == TOML
     try:
-        return parse_toml(body) if request.content_type == TOML else parse_json(body)
+        return parse_toml(body) if is_toml else parse_json(body)
     except ValueError as error:
-        raise build_refusal(400, "malformed", f"the body is {error}") from None
+        remedy = "" if is_toml else f"; {_OTHER_TASK_FORMATS}"
+        raise build_refusal(400, "malformed", f"the body is {error}{remedy}") from None
 
 
 async def read_typed_body(request: web.Request, shape: type[S]) -> tuple[S, dict[str, Any]]:

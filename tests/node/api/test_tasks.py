@@ -239,6 +239,12 @@ async def test_an_oversized_or_malformed_batch_is_refused(
         assert response.status == status
 
 
+async def test_a_task_file_without_its_content_type_is_told_the_right_one(http: ClientSession) -> None:
+    async with http.post("/v1/tasks", data=b'name = "orders"') as response:
+        assert response.status == 400
+        assert "Content-Type: application/toml" in (await response.json())["detail"]
+
+
 async def test_the_task_list_is_paginated(client: AsyncClient, http: ClientSession) -> None:
     await client.submit_batch(encode_lines(*({**VALID_TASK, "tenant": f"page{number % 2}"} for number in range(25))))
     page = await client.list_tasks(tenant="page0", limit=10)
