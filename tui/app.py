@@ -155,8 +155,11 @@ class TopApp:
             self._follow_ui()  # the terminal may have been resized
             self._draw()
             await asyncio.sleep(MIN_REDRAW_PAUSE)
+
+            # In Python 3.11, `wait_for` loses a cancellation that comes together with news, so q would not end this.
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._has_news.wait(), MAX_REDRAW_PAUSE - MIN_REDRAW_PAUSE)
+                async with asyncio.timeout(MAX_REDRAW_PAUSE - MIN_REDRAW_PAUSE):
+                    await self._has_news.wait()
 
     def _draw(self) -> None:
         snapshot = self._watchers[self._ui.mesh].snapshot

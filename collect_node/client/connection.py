@@ -280,11 +280,7 @@ class Connection:
             attempts.begin_round()
             for url in self.urls:
                 try:
-                    with _translate_errors():
-                        async with await self._send_request(
-                            method, url + path, headers, body, timeout=timeout
-                        ) as response:
-                            content = await response.read()
+                    content = await self._fetch_body(method, url + path, headers, body, timeout or self._timeout)
                 except _NoResponse as error:
                     attempts.add_silence(url, error)
                 except ProblemError as error:
@@ -311,6 +307,15 @@ class Connection:
             await asyncio.sleep(delay)
         raise attempts.build_error(self._urls)
 
+    async def _fetch_body(
+        self, method: str, url: str, headers: dict[str, str], body: bytes | None, timeout: float
+    ) -> bytes:
+        """Send a request to one node, and return the body of its response. Raises _NoResponse, ProblemError."""
+        with _translate_errors():
+            # The total timeout of aiohttp would swallow a cancellation that arrives just when the time is up.
+            async with asyncio.timeout(timeout), await self._send_request(method, url, headers, body) as response:
+                return await response.read()
+
     async def _wait_for_overload(self, refusal: ProblemError) -> None:
         """Wait for the refusal's Retry-After, and a random part more, so that not all clients return together."""
         if self.on_overload is not None:
@@ -324,15 +329,16 @@ class Connection:
         headers: dict[str, str],
         body: bytes | None = None,
         *,
-        idle: float = 0.0,
-        timeout: float | None = None,
+        idle: float | None = None,
     ) -> "aiohttp.ClientResponse":
         """Send a request to one node, and return its open response. Raises ProblemError if the node refuses.
 
-        With `idle`, the response may take any time, but may not pause for longer than this many seconds.
+        The response may take any time. With `idle`, it may not pause for longer than this many seconds.
         If the node refuses the token and the token has changed meanwhile, the request is sent once more.
         """
-        limits = _build_time_limits(timeout or self._timeout, idle)
+        import aiohttp
+
+        limits = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=idle)
         try:
             return await self._send_attempt(method, url, headers, body, limits)
         except ProblemError as error:
@@ -486,14 +492,6 @@ def compute_retry_delay(rounds: int, seconds_left: float) -> float | None:
     """Return the seconds to wait after `rounds` failed rounds through all nodes, or None to give up."""
     delay = RETRY_DELAY * (1 << min(rounds - 1, 3))
     return delay if rounds < MIN_ROUNDS or delay < seconds_left else None
-
-
-def _build_time_limits(timeout: float, idle: float) -> "aiohttp.ClientTimeout":
-    import aiohttp
-
-    if idle:
-        return aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=idle)
-    return aiohttp.ClientTimeout(timeout, sock_connect=min(CONNECT_TIMEOUT, timeout))
 
 
 def _find_local_token(urls: Sequence[str]) -> str | None:

@@ -245,7 +245,8 @@ class SwimDriver:
         """
         while True:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._new_member.wait(), SAVE_INTERVAL)
+                async with asyncio.timeout(SAVE_INTERVAL):  # `wait_for` can lose a cancellation in Python 3.11
+                    await self._new_member.wait()
                 self._new_member.clear()
                 await asyncio.sleep(SAVE_DEBOUNCE)
             try:
