@@ -4,6 +4,7 @@ import json
 import os
 import re
 import sqlite3
+import subprocess
 import sys
 import sysconfig
 import time
@@ -30,7 +31,7 @@ from tests.support.servers import find_program
 T = TypeVar("T")
 
 REFERENCE = DOCS / "commands.md"
-TESTED_ELSEWHERE = (REFERENCE, DEPLOY_README, *INSTALL_PAGES, DOCS / "copy.md")
+TESTED_ELSEWHERE = (REFERENCE, DEPLOY_README, *INSTALL_PAGES, DOCS / "copy.md", DOCS / "guides/daily-loads.md")
 PAGES = [page for page in GUIDES if read_commands(page) and page not in TESTED_ELSEWHERE]
 FINAL_COMMANDS = ("collect-node(?! --verify)|collect (cluster drain|token re.*-node)", "collect-node --verify|cp -a")
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
@@ -55,6 +56,7 @@ PREREQUISITES = {
         "submit broken.toml --wait",
         "task errors weather --dead-letters > bad.jsonl",
     ],
+    "access create grafana": ["access logout"],
     "access create anna": ["tenant create sales"],
     "tenant create": ["tenant delete sales --yes"],
     "tenant delete": ["task delete --tenant sales --name orders --yes"],
@@ -66,7 +68,8 @@ PREREQUISITES = {
     "alert normal": ["submit unusual.toml --wait"],
     "diff orders --repair": ["submit table.toml --wait"],
     "diff .*--targets": ["copy 'shops/{target.id}.db' all.db --targets shops.csv"],
-    "cluster verify": ["task delete table --yes"],  # it cannot check a table
+    "cluster verify": ["task delete table --yes", "task delete daily --yes"],  # it cannot check a table
+    "run orders --due": ["submit daily.toml"],
     "move orders": ["submit moving.toml --wait"],
     "delete old-orders": ["backup restore vault --identity backup.key --task orders --prefix old-"],
     "state reset products": ["submit products.toml"],
@@ -83,7 +86,10 @@ LOCAL_REPLACEMENTS = {
     "/etc/prometheus/|/media/keys/|(?<=--data-dir )/tmp/": "",
     r"(?<=connections add shop )\S+": "sqlite:shop.db",
     "edited.jsonl": "bad.jsonl",
+    "eu1.example.org": "127.0.0.1:1",
+    "--dismiss ID": "--dismiss all",
     "move orders": "move moving",
+    "run orders --due": "run daily --due",
     "diff orders --repair": "diff table --repair",
     "alert normal orders": "alert normal unusual",
     "rollback 41": "rollback 1",
@@ -124,7 +130,11 @@ FILES = {
     'mode = "incremental"\nincremental = {field = "id"}\nsink = {plugin = "jsonl", path = "shop"}',
     "table.toml": 'name = "table"\nsource = {plugin = "csv", path = "in.csv"}\n'
     'sink = {plugin = "sql", path = "table.db", table = "orders", key = ["customer_id"]}',
+    "daily.toml": 'name = "daily"\nschedule = "0 0 31 * *"\nsource.plugin = "bench"\n'
+    'transform = [{plugin = "fields", set = {day = "{due:%F}"}}]\n'
+    'sink = {plugin = "sql", path = "daily.db", table = "days", replace_by = "day"}',
     "token.txt": "guest",
+    "password.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }
 
@@ -159,6 +169,8 @@ class GuideReader:
             self.terminal.run_collect(self._fill_placeholders(step))
         if "berlin" in line and not self.terminal.nodes:
             self.run_until_success("collect-node --name b --join cm1-…")
+        if "--key-file cluster.key" in line and not Path("cluster.key").exists():
+            subprocess.run(["collect-node", "--new-key", "cluster.key"], check=True, capture_output=True)
         if "--forget" in line:
             for node in self.terminal.nodes:
                 if "berlin" in str(node.args):
@@ -226,8 +238,8 @@ def _packages(_host: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.fixture
-def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """It must have loaded a page by the end of the test."""
+def _browser(pages: list[Path], monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """If a command of the pages opens a browser, it must have loaded a page by the end of the test."""
     loaded = []
 
     def load(url: str) -> None:
@@ -242,7 +254,8 @@ def _browser(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         monkeypatch.setenv("DISPLAY", ":0")
         monkeypatch.setattr("webbrowser.open", lambda url: browser.submit(load, url))
         yield
-    assert loaded
+    if any(re.match("collect (open|access login)", line) for page in pages for line in read_commands(page)):
+        assert loaded
 
 
 def _write_contexts(nodes: list[RunningNode]) -> None:
@@ -298,5 +311,6 @@ def test_the_commands_work(pages: list[Path], reader: GuideReader) -> None:
                 reader.run_until_success(line)
         reader.run_until_success("collect config rollback 0")
     for pattern in FINAL_COMMANDS:
-        for line in (line for page in pages for line in read_commands(page) if re.match(pattern, line)):
+        lines = (line for page in pages for line in read_commands(page) if re.match(pattern, line))
+        for line in dict.fromkeys(lines):  # two pages forget the same node, which works only once
             reader.run_until_success(line)

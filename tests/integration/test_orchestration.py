@@ -467,7 +467,7 @@ async def test_steps_and_triggers_survive_the_death_of_their_nodes(tmp_path: Pat
     mesh = Mesh(tmp_path)
     (tmp_path / "with-programs.toml").write_text(mesh.config.read_text() + PROGRAMS)
     for other in mesh.nodes[1:]:
-        other._config = tmp_path / "with-programs.toml"
+        other.config = tmp_path / "with-programs.toml"
     async with mesh:
         first, root = mesh.nodes[0], mesh.root
         sink = {"plugin": "sqlite", "path": "up.db", "table": "t", "mode": "append"}
