@@ -309,8 +309,11 @@ class RegionTracker:
 
     def list_out_of_step(self, now: float) -> list[str]:
         """List the regions whose latest changes this node may lack: they do not answer, or have only just returned."""
-        returned = {region for region, at in self._returned_at.items() if now < at + MERGE_TIME}
-        return sorted(returned | (self.known - self.answering))
+        return sorted(self.find_just_returned(now) | (self.known - self.answering))
+
+    def find_just_returned(self, now: float) -> set[str]:
+        """Return the regions that were unreachable until less than `MERGE_TIME` ago."""
+        return {region for region, at in self._returned_at.items() if now < at + MERGE_TIME}
 
     def list_silent_since(self, changed_at: float) -> list[str]:
         """List the regions that do not answer, and that may have missed a change made at the time `changed_at`."""

@@ -75,7 +75,7 @@ class HealthReport:
     ) -> list[Concern]:
         """List the concerns that every node can detect on its own."""
         regions = RegionView(self._core, answers)
-        hidden = regions.hidden_nodes
+        hidden = regions.hidden_nodes | regions.find_returning_nodes()
         if for_alerts:  # one late answer is no reason for an alert
             answers = {node: answer for node, answer in answers.items() if answer}
         return [

@@ -54,6 +54,14 @@ class RegionView:
         self.out_of_reach = [region for region in sorted(self._nodes) if self._is_out_of_reach(region)]
         self.hidden_nodes = {node for node, region in core.map_node_regions().items() if region in self.out_of_reach}
 
+    def find_returning_nodes(self) -> set[NodeId]:
+        """Return the nodes of the regions that have just come back.
+
+        Gossip revives them one after the other, so some still look dead, here or in the reports of other nodes.
+        """
+        returned = self._tracker.find_just_returned(self._core.now)
+        return {node for node, region in self._core.map_node_regions().items() if region in returned}
+
     def _is_out_of_reach(self, region: str) -> bool:
         nodes = self._nodes[region]
         if region == self._tracker.own or any(map(self._is_answering, nodes)):
