@@ -948,7 +948,7 @@ def explain_waiting_task(core: Core, task: LiveTask) -> str | None:
 
 def _explain_unreachable_region(task: LiveTask) -> str:
     home = task.id.region
-    if task.effective.spec.placement.region is not None:
+    if task.effective.spec.placement.region == home:
         return (
             f"waits for region {home}: the task is pinned to it, but none of its nodes can be reached; to run it "
             "elsewhere, change placement.region"

@@ -206,7 +206,7 @@ class SlotRouter:
 
         if ownership.placement.is_region_empty(slot):
             # A region that was drained or forgotten runs no tasks. One that has been away for long still has voters.
-            # So has one whose nodes have just moved to other regions, but nobody is left there either.
+            # If its nodes have just moved to other regions, its voters are still listed, but it has no nodes.
             has_voters = not self.core.leases.electorates.is_region_empty(slot)
             has_nodes = home in self.core.map_node_regions().values()
             return has_voters and has_nodes and home not in ownership.regions.alive

@@ -17,18 +17,18 @@ TASKS_OF_A_KIND = 6
 """Enough for some of them to get a steward in each region."""
 
 
-async def _run_again(node: Node, task: Task) -> Task:
-    """Run a task once more, and return it when that run has succeeded."""
+async def _run_again(node: Node, task: Task) -> None:
+    """Run a task once more, and wait until that run has succeeded."""
     async with node.open_client() as client:
         answer = await wait_until(lambda: client.control_task(task.id, "run"), f"a run of {task.name} is accepted")
     assert not answer.warnings, "no node of the former region is left to miss a command"
 
-    async def fetch_if_done() -> Task | None:
+    async def has_succeeded() -> bool:
         current = await fetch_task(node, task.id)
         has_new_run = current.run is not None and task.run is not None and current.run.id != task.run.id
-        return current if has_new_run and current.state == "succeeded" else None
+        return has_new_run and current.state == "succeeded"
 
-    return await wait_until(fetch_if_done, f"the second run of {task.name} succeeds", every=0.2)
+    await wait_until(has_succeeded, f"the second run of {task.name} succeeds", every=0.2)
 
 
 async def test_tasks_follow_their_files_and_their_placement_when_the_nodes_get_regions(tmp_path: Path) -> None:

@@ -92,8 +92,11 @@ def explain_ineligible_node(
 
 
 def _has_local_files(node: NodeId, info: NodeInfo, needs: TaskRequirements) -> bool:
-    """Check whether the task uses a folder that only this node has, so that it cannot run anywhere else."""
-    return node == needs.origin and any(not info.roots.get(name, (False, ""))[0] for name in needs.roots)
+    """Check whether this is the node on which the task uses a folder that is not shared with other nodes."""
+    if node != needs.origin:
+        return False
+    shared_roots = {name for name, (is_shared, _) in info.roots.items() if is_shared}
+    return not shared_roots.issuperset(needs.roots)
 
 
 def _explain_missing_plugin(name: str, info: NodeInfo) -> str:
