@@ -92,7 +92,10 @@ class Rpc:
         try:
             if not self._send(to, messages.RpcRequest(number, call.wire_name, fields)):
                 raise NoAnswer(f"node {to} cannot be reached")
-            return await asyncio.wait_for(future, timeout)
+
+            # In Python 3.11, `wait_for` loses a cancellation that comes together with the answer.
+            async with asyncio.timeout(timeout):
+                return await future
         except TimeoutError:
             raise NoAnswer(f"node {to} did not answer within {timeout:g} s") from None
         finally:

@@ -109,7 +109,8 @@ class MeshEvents:
         if call.epoch != self.epoch:
             return EventPage(self.epoch, self.own.last_number)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self.own.wait_for_event(call.after), LONG_POLL_TIMEOUT)
+            async with asyncio.timeout(LONG_POLL_TIMEOUT):
+                await self.own.wait_for_event(call.after)
         events = self.own.list_events_after(call.after)
         page = events[:MAX_EVENTS]
         last = page[-1][0] if page else self.own.last_number

@@ -1,16 +1,20 @@
 """The live view as a process, and its watcher across the death of a node, against the real HTTP API."""
 
 import asyncio
+import io
 import os
 import pty
 import select
 import subprocess
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from rich.console import Console
+from rich.live import Live
 
 from collect_node import AsyncClient
 from node.service import Service
@@ -20,6 +24,7 @@ from tests.node.services.tenants.conftest import create_tenant
 from tests.support.live_view import list_page_texts, list_work_names, render_lines, render_text
 from tests.support.waiting import HANG_TIMEOUT
 from tui.actions import send_command
+from tui.app import TopApp
 from tui.draw.header import MeshTab
 from tui.model.keys import handle_key
 from tui.model.ui import ControlCommand, Page, UiState
@@ -144,6 +149,26 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
 
 
 @pytest.mark.costly
+async def run_ready_tasks() -> None:
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+async def test_the_screen_stops_drawing_when_news_arrive_as_the_user_quits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tui.app.MIN_REDRAW_PAUSE", 0)
+    monkeypatch.setattr("tui.app.MAX_REDRAW_PAUSE", HANG_TIMEOUT)
+    watcher = MeshWatcher(AsyncClient("http://127.0.0.1:1", "token"), time.monotonic)
+    app = TopApp([watcher], Live(console=Console(file=io.StringIO()), auto_refresh=False), UiState())
+    drawing = asyncio.create_task(app._redraw_forever())
+    await run_ready_tasks()
+
+    app._has_news.set()
+    await asyncio.sleep(0)  # the wait for news has ended, but the loop has not noticed that yet
+    drawing.cancel()
+    await run_ready_tasks()
+    assert drawing.cancelled()
+
+
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
         for n in range(2 * SCROLL_ROWS):

@@ -88,7 +88,8 @@ async def _await_redirect(listener: socket.socket, state: str) -> Mapping[str, s
     await runner.setup()
     try:
         await web.SockSite(runner, listener).start()
-        return await asyncio.wait_for(answers.get(), LOGIN_TIMEOUT)
+        async with asyncio.timeout(LOGIN_TIMEOUT):
+            return await answers.get()
     except TimeoutError:
         raise CommandError(f"nobody signed in within {LOGIN_TIMEOUT:g} s; run `collect access login` again") from None
     finally:

@@ -255,7 +255,8 @@ class WebFile(FileLocation):
     async def _wait_for_close(self, seconds: float) -> bool:
         """Return whether the job has ended within this time."""
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._closed.wait(), seconds)
+            async with asyncio.timeout(seconds):
+                await self._closed.wait()
         return self._closed.is_set()
 
     async def _send_request(self, request: HttpRequest, store: StoreBody[Result]) -> Result:

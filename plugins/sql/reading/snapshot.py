@@ -91,7 +91,9 @@ class Holder:
         try:
             while self._is_open and time.monotonic() - confirmed < STALL_TIMEOUT:
                 with contextlib.suppress(Retryable, TimeoutError):  # the steward may be moving to another node
-                    if not await asyncio.wait_for(context.internal.is_run_reading(), STALL_TIMEOUT / 3):
+                    async with asyncio.timeout(STALL_TIMEOUT / 3):
+                        is_reading = await context.internal.is_run_reading()
+                    if not is_reading:
                         break
                     confirmed = time.monotonic()
 
@@ -221,7 +223,8 @@ class SnapshotPlanner:
         shared = {} if self._context.shared is None else self._context.shared
         places = shared.setdefault((SnapshotPlanner, self._db.label), asyncio.Semaphore(MAX_HOLDERS))
         try:
-            await asyncio.wait_for(places.acquire(), MAX_HOLDER_WAIT)
+            async with asyncio.timeout(MAX_HOLDER_WAIT):
+                await places.acquire()
         except TimeoutError:
             return ShardSnapshot(missing=f"{MAX_HOLDERS} other runs of the same worker held a snapshot of the database")
 

@@ -73,6 +73,24 @@ async def test_an_answer_comes_back(node: NodeId) -> None:
     assert await make_caller().call_node(node, Double(21), timeout=HANG_TIMEOUT) == 42
 
 
+async def test_a_cancellation_is_not_lost_when_the_answer_arrives_at_the_same_moment() -> None:
+    requests: asyncio.Queue[messages.RpcRequest] = asyncio.Queue()
+
+    def note_request(_to: NodeId, message: messages.RpcRequest | RpcResponse) -> bool:
+        assert isinstance(message, messages.RpcRequest)
+        requests.put_nowait(message)
+        return True
+
+    caller = Rpc(A, note_request)
+    call = asyncio.create_task(caller.call_node(B, Double(21), timeout=HANG_TIMEOUT))
+    request = await requests.get()
+
+    caller.handle_message(B, RpcResponse(request.id, ok=True, value=42))
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+
+
 async def test_the_caller_gets_the_refusal_of_the_other_node() -> None:
     with pytest.raises(Refused) as caught:
         await make_caller().call_node(B, Refusing(), timeout=HANG_TIMEOUT)

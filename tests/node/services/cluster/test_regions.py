@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern
+from sharding.ownership import MERGE_TIME
 from state.replication.copies import MissingCopies
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import open_host
@@ -41,6 +42,17 @@ async def test_a_region_is_one_concern_as_soon_as_none_of_its_nodes_answers(
     harness.set_members(make_member("a"), *map(make_remote_member, "bc", states))
     async with open_host(harness, tmp_path) as host:
         assert [concern.id for concern in HealthReport(host).list_shared_concerns(answers)] == expected
+
+
+async def test_a_node_is_called_dead_only_when_its_region_has_had_time_to_return(tmp_path: Path) -> None:
+    harness = CoreHarness()
+    harness.set_members(make_member("a"), make_remote_member("b", DEAD), make_remote_member("c", DEAD))
+    harness.set_members(make_member("a"), make_remote_member("b", DEAD), make_remote_member("c", ALIVE))
+    async with open_host(harness, tmp_path) as host:
+        assert HealthReport(host).list_shared_concerns({}) == []
+
+        harness.advance(MERGE_TIME, pace=1.0)
+        assert "dead b" in [concern.id for concern in HealthReport(host).list_shared_concerns({})]
 
 
 async def test_only_the_copies_in_an_unreachable_region_are_left_out(tmp_path: Path) -> None:
