@@ -114,6 +114,13 @@ def test_any_keys_lead_to_a_screen_of_any_size(state: str) -> None:
         assert [line.cell_len for line in frame.lines] == [width] * height
 
 
+@pytest.mark.parametrize("height", [24, 32])
+def test_the_time_axis_ends_with_now_at_every_width(height: int) -> None:
+    for width in range(80, 200, 5):
+        screen = read_screen(DEAD_NODE, (width, height))
+        assert re.search(r"\d min( ago)?[ ─]+now", screen), screen
+
+
 def test_the_band_of_a_dead_node_ends() -> None:
     (dead,) = (node for node in DEAD_NODE.nodes if node.state == "dead")
     columns = [

@@ -211,7 +211,9 @@ def _draw_with_axis(scene: Scene, panel: Panel, area: Area) -> Lines:
     width = area.inner_width - SCALE_WIDTH - 1
     minutes = width // _STEPS_PER_MINUTE
     labels = {width - len("now"): "now"}
-    if minutes:
+    if minutes == 1:  # with "ago", the label would reach into "now"
+        labels[width - _STEPS_PER_MINUTE] = "1 min"
+    elif minutes:
         labels[width - minutes * _STEPS_PER_MINUTE] = f"{minutes} min ago"
     if minutes >= 4:
         labels[width - minutes // 2 * _STEPS_PER_MINUTE] = f"{minutes // 2} min"
