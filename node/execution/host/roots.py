@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tree import RESERVED_NAMES, Tree, is_in_data_dir
 from collect_node.platform.files import NO_FOLLOW, lock_file, open_descriptor, sync_file, sync_folder
-from collect_node.platform.machine import read_machine_id
+from collect_node.platform.machine import read_boot_id, read_machine_id
 from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
 from node.logs import get_logger
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 
 _ROOTED = re.compile(r"([A-Za-z0-9_-]+):(.*)", re.DOTALL)
-
+_MULTICAST_BIT = 1 << 40
+"""If `uuid.getnode` finds no MAC address, each process gets another random number, in which this bit is set."""
 
 MARKER = ".collect-root"
 UNMARKED = "shared"
@@ -129,7 +130,7 @@ def fingerprint_folder(path: Path) -> str:
     path.mkdir(parents=True, exist_ok=True)
     real = path.resolve()
     status = real.stat()
-    parts = (_read_machine_id(), str(real), str(status.st_dev), str(status.st_ino))
+    parts = (_identify_host(), str(real), str(status.st_dev), str(status.st_ino))
     return hashlib.blake2b("\0".join(parts).encode(), digest_size=16).hexdigest()
 
 
@@ -203,9 +204,19 @@ def _write_root_id(file: BinaryIO, root_id: str) -> None:
     sync_file(file.fileno())
 
 
-def _read_machine_id() -> str:
-    """Return the machine id, or the MAC address if the system has none."""
-    return read_machine_id() or f"{uuid.getnode():012x}"
+def _identify_host() -> str:
+    """Return a text that is the same for all processes of this host: its machine id, MAC address or boot id.
+
+    A container often has neither of the first two. The boot id comes last, because it changes when the host restarts.
+    """
+    if machine_id := read_machine_id():
+        return machine_id
+
+    address = uuid.getnode()
+    is_random = bool(address & _MULTICAST_BIT)
+    if is_random and (boot_id := read_boot_id()):
+        return boot_id
+    return f"{address:012x}"
 
 
 def _resolve_inside_root(folder: Path, relative: str, root: str) -> Path:

@@ -1,6 +1,7 @@
 """Paths stay inside their roots, and nodes that share a folder know it."""
 
 import os
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -56,6 +57,27 @@ def test_fingerprints_are_equal_for_one_folder_only(tmp_path: Path) -> None:
     assert fingerprint_folder(tmp_path / "two") != original
     (tmp_path / "one").rename(tmp_path / "moved")
     assert fingerprint_folder(tmp_path / "one") != original
+
+
+@pytest.mark.parametrize(
+    ("addresses", "boot_ids", "is_equal"),
+    [
+        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), "aa", True, id="two processes without a MAC address"),
+        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), "ab", False, id="two hosts without a MAC address"),
+        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), ("", ""), False, id="no boot id either"),
+        pytest.param((0x001B44113AB7, 0x001B44113AB7), "ab", True, id="a restarted host with a MAC address"),
+    ],
+)
+def test_a_host_without_a_machine_id_recognises_its_folders(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, addresses: Sequence[int], boot_ids: Sequence[str], is_equal: bool
+) -> None:
+    monkeypatch.setattr("node.execution.host.roots.read_machine_id", lambda: "")
+    fingerprints = []
+    for address, boot_id in zip(addresses, boot_ids, strict=True):
+        monkeypatch.setattr("uuid.getnode", lambda address=address: address)
+        monkeypatch.setattr("node.execution.host.roots.read_boot_id", lambda boot_id=boot_id: boot_id)
+        fingerprints.append(fingerprint_folder(tmp_path))
+    assert (fingerprints[0] == fingerprints[1]) == is_equal
 
 
 def test_a_new_marker_is_synced_before_it_gets_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
