@@ -58,6 +58,15 @@ class Trio:
             deliver_messages(*self.cores)
             await asyncio.sleep(0)
 
+    async def finish_lock_requests(self) -> None:
+        """Wait for the requests that run in the background. Their answers would be stale once the test moves time."""
+        for host in self.hosts.values():
+            (service,) = host.services
+            assert isinstance(service, ResourceService)
+            for schedule in service._rates.schedules.values():
+                if schedule.renewal is not None:
+                    await schedule.renewal
+
     async def change_setting(self, key: str, value: object) -> None:
         for host in self.hosts.values():
             await host.settings.update({key: value}, who="test")
@@ -169,7 +178,7 @@ async def test_a_node_that_has_redirected_permits_waits_for_renewals_when_it_tak
     await voting.use_key(FIRST)
     ask = voting.hosts[THIRD].rpc.call_local
     assert await ask(RequestPermit(KEY, "open", "renew"))
-    await voting.use_key(FIRST)  # the request for the lock that the renewal has begun must end before time passes
+    await voting.finish_lock_requests()
 
     voting.announce(dead=SECOND)
     voting.advance(LOCK_TTL + 1)
