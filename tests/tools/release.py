@@ -750,15 +750,19 @@ def test_upgrade_of_a_command(
 
 @pytest.fixture(scope="module")
 def debian(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A minimal Debian. Its user `ada` has this repository and its wheel in `work`. DEBIAN: a ready tree to copy."""
-    tree = tmp_path_factory.mktemp("install") / "debian"
-    make = ["mmdebstrap", "--variant=minbase", "--include=pipx,sudo,systemd", "bookworm"]
-    subprocess.run([*(["cp", "-a", os.environ["DEBIAN"]] if "DEBIAN" in os.environ else make), tree], check=True)
+    """A Debian with pipx and systemd, whose user `ada` may use sudo."""
+    tree = create_debian(tmp_path_factory.mktemp("install") / "debian", "pipx,sudo,systemd")
+    (tree / "etc/sudoers.d/ada").write_text("ada ALL=NOPASSWD: ALL\n")
+    return tree
+
+
+def create_debian(tree: Path, packages: str) -> Path:
+    """Install a minimal Debian with these packages. Its user `ada` has this repository and its wheel in `work`."""
+    subprocess.run(["mmdebstrap", "--variant=minbase", f"--include={packages}", "bookworm", tree], check=True)
     for name in (CA_BUNDLE, "/etc/hosts"):  # it reaches the packages as this host does
         shutil.copy(name, f"{tree}{name}")
     build_wheel(SOURCE, work := tree / "etc/skel/work")
     run_command("cp", "--parents", *run_command("git", "ls-files", cwd=SOURCE).splitlines(), work, cwd=SOURCE)
-    (tree / "etc/sudoers.d/ada").write_text("ada ALL=NOPASSWD: ALL\n")
     run_in_terminal(tree, "root", "useradd --create-home --shell /bin/bash ada")
     return tree
 
@@ -781,6 +785,12 @@ def test_install_with_pipx(debian: Path) -> None:
 def test_install_from_a_clone_with_plugins(debian: Path) -> None:
     lines = [line for page in INSTALL_PAGES[1:] for line in ("cd ~/work", *read_commands(page))]
     assert "1 passed" in run_in_terminal(debian, "ada", *lines)
+
+
+def test_install_by_the_two_commands_of_the_readme(tmp_path: Path) -> None:
+    """The host has only the packages that the README names. So it lacks libpq and a machine id, like a container."""
+    tree = create_debian(tmp_path / "debian", "python3-venv,make,ca-certificates")
+    assert "demo passed" in run_in_terminal(tree, "ada", "cd work", "make demo", "make test")
 
 
 def test_install_under_systemd(debian: Path) -> None:
