@@ -15,6 +15,7 @@ import duckdb
 import pytest
 
 from collect_node.grouping import group_pairs
+from node.core.scheduling.executor import HOLDING_INTERVAL
 from tests.scenarios.mesh import LAN_SETUP, Mesh, fetch_shards, fetch_task, submit_task, wait_for_end
 from tests.support.ports import reserve_ports
 from tests.support.servers import find_program, run_server
@@ -82,6 +83,8 @@ async def test_each_page_arrives_once_and_the_delay_holds(pages: list[Path], por
     }
 
     async with mesh:
+        # A new node first offers to take jobs in its periodic report, and leased shards do not move to it later.
+        await asyncio.sleep(3 * HOLDING_INTERVAL)
         await submit_task(mesh.nodes[0], spec)
         while log.read_bytes().count(b"\n") < len(urls) // 4:
             await asyncio.sleep(0.5)
