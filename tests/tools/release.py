@@ -788,8 +788,9 @@ def test_install_from_a_clone_with_plugins(debian: Path) -> None:
 
 
 def test_install_by_the_two_commands_of_the_readme(tmp_path: Path) -> None:
-    """The host has only the packages that the README names. So it lacks libpq and a machine id, like a container."""
+    """The host has only the README's packages. Like many containers, it lacks libpq, a machine id and time zones."""
     tree = create_debian(tmp_path / "debian", "python3-venv,make,ca-certificates")
+    shutil.rmtree(tree / "usr/share/zoneinfo")
     assert "demo passed" in run_in_terminal(tree, "ada", "cd work", "make demo", "make test")
 
 

@@ -143,7 +143,7 @@ def convert_rows(rows: Rows, schema: pa.Schema) -> Rows:
 
 def _convert_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray:
     if target == types.TEXT and pa.types.is_temporal(column.type) and not any(map(has_infinite_times, column.chunks)):
-        return pc.replace_substring(column.cast(pa.string()), " ", "T")  # all digits, so they sort as times do
+        return _format_times(column)
     if target.kind in ("datetime", "timestamp"):
         with contextlib.suppress(pa.ArrowException):  # infinity
             return column.cast(arrow.to_arrow_type(target))
@@ -154,3 +154,15 @@ def _convert_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray:
     array = arrow.build_array(values, target)
     array.validate(full=True)  # the time 24:00:00
     return pa.chunked_array([array])
+
+
+def _format_times(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Format times with all digits of their unit, so that the texts sort as the times do."""
+    zone = ""
+    if pa.types.is_timestamp(column.type) and column.type.tz:
+        # Even for UTC, Arrow needs the system's database of time zones, which Windows and some containers lack.
+        column = column.cast(pa.timestamp(column.type.unit))
+        zone = "Z"
+
+    texts = pc.replace_substring(column.cast(pa.string()), " ", "T")
+    return pc.binary_join_element_wise(texts, zone, "")
