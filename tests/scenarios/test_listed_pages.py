@@ -83,7 +83,7 @@ async def test_each_page_arrives_once_and_the_delay_holds(pages: list[Path], por
     }
 
     async with mesh:
-        # A new node first offers to take jobs in its periodic report, and leased shards do not move to it later.
+        # A new node gets no jobs before its first periodic report, and leased shards do not move to it later.
         await asyncio.sleep(3 * HOLDING_INTERVAL)
         await submit_task(mesh.nodes[0], spec)
         while log.read_bytes().count(b"\n") < len(urls) // 4:

@@ -148,7 +148,6 @@ def test_an_unknown_key_does_nothing(node: RunningNode) -> None:
     os.close(terminal)
 
 
-@pytest.mark.costly
 async def run_ready_tasks() -> None:
     for _ in range(10):
         await asyncio.sleep(0)
@@ -169,6 +168,7 @@ async def test_the_screen_stops_drawing_when_news_arrive_as_the_user_quits(monke
     assert drawing.cancelled()
 
 
+@pytest.mark.costly
 async def test_sorting_and_the_filter_reach_all_tasks(node: RunningNode) -> None:
     async with AsyncClient([node.url], None) as client:
         for n in range(2 * SCROLL_ROWS):

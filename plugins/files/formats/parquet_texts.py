@@ -143,7 +143,7 @@ def convert_rows(rows: Rows, schema: pa.Schema) -> Rows:
 
 def _convert_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray:
     if target == types.TEXT and pa.types.is_temporal(column.type) and not any(map(has_infinite_times, column.chunks)):
-        return _format_times(column)
+        return _format_sortable_times(column)
     if target.kind in ("datetime", "timestamp"):
         with contextlib.suppress(pa.ArrowException):  # infinity
             return column.cast(arrow.to_arrow_type(target))
@@ -156,8 +156,8 @@ def _convert_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray:
     return pa.chunked_array([array])
 
 
-def _format_times(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Format times with all digits of their unit, so that the texts sort as the times do."""
+def _format_sortable_times(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Format times as texts that sort as the times do. Unlike `arrow.list_json_values`, this keeps trailing zeros."""
     zone = ""
     if pa.types.is_timestamp(column.type) and column.type.tz:
         # Even for UTC, Arrow needs the system's database of time zones, which Windows and some containers lack.

@@ -10,6 +10,10 @@ import pytest
 from collect_node.plugin import Permanent
 from node.execution.host.roots import MARKER, FolderRoots, fingerprint_folder, fingerprint_shared_folder, split_root
 
+MAC_ADDRESS = 0x001B44113AB7
+RANDOM_ADDRESSES = (0x1B7A20B98CBF, 0x8D5F2E861AA7)
+"""What `uuid.getnode` has returned in two processes that found no MAC address."""
+
 
 @pytest.fixture
 def roots(tmp_path: Path) -> FolderRoots:
@@ -62,10 +66,10 @@ def test_fingerprints_are_equal_for_one_folder_only(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("addresses", "boot_ids", "is_equal"),
     [
-        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), "aa", True, id="two processes without a MAC address"),
-        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), "ab", False, id="two hosts without a MAC address"),
-        pytest.param((0x1B7A20B98CBF, 0x8D5F2E861AA7), ("", ""), False, id="no boot id either"),
-        pytest.param((0x001B44113AB7, 0x001B44113AB7), "ab", True, id="a restarted host with a MAC address"),
+        pytest.param(RANDOM_ADDRESSES, ("boot-1", "boot-1"), True, id="two processes without a MAC address"),
+        pytest.param(RANDOM_ADDRESSES, ("boot-1", "boot-2"), False, id="two hosts without a MAC address"),
+        pytest.param(RANDOM_ADDRESSES, ("", ""), False, id="no boot id either"),
+        pytest.param((MAC_ADDRESS, MAC_ADDRESS), ("boot-1", "boot-2"), True, id="a restarted host with a MAC address"),
     ],
 )
 def test_a_host_without_a_machine_id_recognises_its_folders(
