@@ -7,6 +7,8 @@ NEWEST := .venv-newest
 NEWEST_VERSION := 3.14
 SERVERS := .venv-servers
 POSTGRESQL18 := .venv-postgresql18
+MYSQL9 := .venv-mysql9
+RABBITMQ := .venv-rabbitmq
 PEERS := .venv-peers
 MOVERS := .venv-movers
 COVERAGE := .venv-coverage
@@ -45,7 +47,7 @@ help:
 	@echo "make check     check style, types and the documentation site, and install the wheels in empty environments"
 	@echo "make fmt       format the code"
 	@echo "make docs      update the generated parts of the documentation and build its site in site/; make docs-serve shows it"
-	@echo "make servers   install ClickHouse, Django, Kafka, MongoDB, MySQL 8, PostgreSQL 18, SeaweedFS, pandas, Polars, Jupyter and openapi-python-client for make test-all (needs micromamba and Maven)"
+	@echo "make servers   install ClickHouse, Django, Kafka, MongoDB, MySQL 8 and 9, PostgreSQL 18, RabbitMQ, SeaweedFS, pandas, Polars, Jupyter and openapi-python-client for make test-all (needs micromamba and Maven)"
 	@echo "make sim       SEEDS=300 SECONDS=600: run the core in a simulated mesh with faults"
 	@echo "make chaos     run real nodes under load, and kill, stop and partition them (needs root)"
 	@echo "make bench     measure what a task costs; ONLY=list shows the other benchmarks"
@@ -84,7 +86,17 @@ $(POSTGRESQL18)/bin/postgres: | $(SERVERS)/bin/weed
 	rm -rf $(POSTGRESQL18)
 	micromamba create --yes --quiet --prefix ./$(POSTGRESQL18) --channel conda-forge postgresql=18
 
-servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .venv-openapi/ready .kafka-server/ready
+# These wait for each other, because two calls of micromamba cannot share its cache.
+$(MYSQL9)/bin/mysqld: | $(POSTGRESQL18)/bin/postgres
+	rm -rf $(MYSQL9)
+	micromamba create --yes --quiet --prefix ./$(MYSQL9) --channel conda-forge mysql-server=9
+
+$(RABBITMQ)/bin/rabbitmq-server: | $(MYSQL9)/bin/mysqld
+	rm -rf $(RABBITMQ)
+	micromamba create --yes --quiet --prefix ./$(RABBITMQ) --channel conda-forge rabbitmq-server=4.2
+
+servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres $(MYSQL9)/bin/mysqld $(RABBITMQ)/bin/rabbitmq-server
+servers: .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .venv-openapi/ready .kafka-server/ready
 
 .kafka-server/ready: tests/plugins/kafka/pom.xml
 	@command -v mvn >/dev/null || { echo "make servers needs Java 17 and Maven for Kafka: apt-get install maven"; exit 1; }

@@ -46,6 +46,7 @@ SERVER_NAMES = frozenset(
         "mongodb",
         "mysql",
         "mysql8",
+        "mysql9",
         "pgbouncer",
         "postgresql",
         "postgresql18_logical",
@@ -389,6 +390,22 @@ def mysql8(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield url
 
 
+@contextlib.contextmanager
+def run_mysql9(folder: Path, *flags: str) -> Iterator[str]:
+    """The same as `run_mysql`, with MySQL 9."""
+    program = ROOT / ".venv-mysql9/bin/mysqld"
+    if not program.exists():
+        pytest.skip("MySQL 9 is not installed: run `make servers`")
+    with run_mysql(folder, *flags, program=str(program)) as url:
+        yield url
+
+
+@pytest.fixture(scope="session")
+def mysql9(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with run_mysql9(tmp_path_factory.mktemp("mysql9")) as url:
+        yield url
+
+
 # ---- PostgreSQL
 
 POSTGRESQL = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
@@ -519,19 +536,24 @@ def sshd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SshTunnel]:
 
 # ---- RabbitMQ
 
+RABBITMQ = ROOT / ".venv-rabbitmq"
+
 
 @contextlib.contextmanager
-def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
-    """Yields its URL. The user guest has the password guest."""
+def run_rabbitmq(folder: Path, *settings: str, port: int = 0) -> Iterator[str]:
+    """RabbitMQ 4. Yields its URL. The user guest has the password guest. `settings`: lines of rabbitmq.conf."""
+    if not RABBITMQ.exists():
+        pytest.skip("RabbitMQ is not installed: run `make servers`")
     port = port or reserve_ports(3)
     (folder / "enabled_plugins").write_text("[].")
     (folder / "rabbitmq.conf").write_text(
         f"listeners.tcp.1 = 127.0.0.1:{port}\nloopback_users = none\nlog.console = false\n"
-        "vm_memory_high_watermark.absolute = 512MB\ndisk_free_limit.absolute = 50MB\n"
+        "vm_memory_high_watermark.absolute = 512MB\ndisk_free_limit.absolute = 50MB\n" + "\n".join(settings) + "\n"
     )
     environment = {
         **os.environ,
         "HOME": str(folder),
+        "PATH": f"{RABBITMQ / 'bin'}:{os.environ['PATH']}",
         "ERL_EPMD_ADDRESS": "127.0.0.1",
         "ERL_EPMD_PORT": str(port + 2),
         "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf"),
@@ -545,8 +567,8 @@ def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none",
         "RABBITMQ_SERVER_START_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
     }
-    names = [find_program("epmd"), "-port", str(port + 2), "-address", "127.0.0.1"]
-    server = find_program("rabbitmq-server", "/usr/lib/rabbitmq/bin")  # the wrapper in sbin changes the user
+    names = [find_program("epmd", str(RABBITMQ / "bin")), "-port", str(port + 2), "-address", "127.0.0.1"]
+    server = find_program("rabbitmq-server", str(RABBITMQ / "bin"))
 
     def probe() -> None:
         with socket.create_connection(("127.0.0.1", port), 1) as connection:
