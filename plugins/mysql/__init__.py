@@ -3,6 +3,8 @@
     system         describes its URLs to commands, connections and the web page
     dialect        implements `plugins.sql.database` with asyncmy
     driver         creates the connections of asyncmy
+    session        decides the settings of a session
+    invisible      decides which invisible columns are described
     types          maps their types to ours, and back
     definitions    reads the columns, views, indexes and constraints of all tables at once
 

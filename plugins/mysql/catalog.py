@@ -71,18 +71,14 @@ class TableDefinition(NamedTuple):
     @property
     def warning(self) -> str:
         """Say in which ways the copy may differ from the table."""
-        warnings = []
-        if parents := sorted({cascade.parent[1] for cascade in self.cascades}):
-            warnings.append(
-                f"its foreign key to {', '.join(parents)} has CASCADE or SET NULL, and the binary log lacks the rows "
-                "that this changes. The table is therefore loaded again whenever such a key may have acted, and is "
-                "behind until then; to avoid that, let the application change these rows itself"
-            )
-        visible = self.described.columns if self.described else None
-        hidden = [] if visible is None else [column.name for column in self.columns if column.name not in visible]
-        if hidden:
-            warnings.append(f"the copy lacks the invisible columns {', '.join(hidden)}, as SELECT * does")
-        return ". Also, ".join(warnings)
+        parents = sorted({cascade.parent[1] for cascade in self.cascades})
+        if not parents:
+            return ""
+        return (
+            f"its foreign key to {', '.join(parents)} has CASCADE or SET NULL, and the binary log lacks the rows "
+            "that this changes. The table is therefore loaded again whenever such a key may have acted, and is "
+            "behind until then; to avoid that, let the application change these rows itself"
+        )
 
 
 async def read_definition(db: Mysql, name: TableName, known: TableDefinition | None = None) -> TableDefinition | None:
@@ -115,13 +111,7 @@ async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinit
         return TableDefinition(text, problem="its rows are those of other tables; follow these, and exclude it")
 
     shown = await db.fetch_rows(f"SHOW FULL COLUMNS FROM {quoted}")
-    try:
-        described = await relation.describe_table(db, *name, ())
-    except Permanent as error:
-        if error.code != "field":
-            raise
-        remedy = f"run `ALTER TABLE {quoted} ALTER COLUMN ... SET VISIBLE`"
-        return TableDefinition(text, problem=f"a column of its key is invisible; {remedy}")
+    described = await relation.describe_table(db, *name, ())
     if described.keyless and engine != "InnoDB":
         return TableDefinition(text, problem=f"it has no key; run `ALTER TABLE {quoted} ADD PRIMARY KEY (...)`")
 
@@ -149,14 +139,14 @@ def _list_form_columns(shown: Sequence[Row], described: Relation, layout: TableL
     ends = {column.name for column in layout.columns if column.is_row_end}
     columns = []
     for name, declared, collation, null, _, _, extra, *_ in shown:
-        is_visible = name in described.columns
+        is_copied = name in described.columns
         column = FormColumn(
             name,
             normalize_declaration(declared),
             collation or "",
-            is_json=bool(collation) and is_visible and described.columns[name].declaration == "json",
+            is_json=bool(collation) and is_copied and described.columns[name].declaration == "json",
             is_generated=re.search(r"(VIRTUAL|STORED) GENERATED", extra) is not None,
-            is_visible=is_visible,
+            is_copied=is_copied,
             is_row_end=name in ends,
             is_nullable=null != "NO",
             is_counter="auto_increment" in extra,
@@ -165,7 +155,7 @@ def _list_form_columns(shown: Sequence[Row], described: Relation, layout: TableL
 
     hidden = layout.columns[len(layout.columns) - layout.hidden :]
     return columns + [
-        FormColumn(own.name, own.declaration, is_visible=False, is_row_end=own.is_row_end) for own in hidden
+        FormColumn(own.name, own.declaration, is_copied=False, is_row_end=own.is_row_end) for own in hidden
     ]
 
 
@@ -183,7 +173,7 @@ async def _build_definition(db: Mysql, name: str, form: TableForm) -> TableDefin
     columns = {
         own.name: db.catalog.build_column(own.name, own.declaration, own.collation, is_json=own.is_json)
         for own in form.columns
-        if own.is_visible
+        if own.is_copied
     }
     described = Relation(name=name, source="", columns=columns, primary_key=form.key, keyless=not form.key)
     return TableDefinition("", form, described, await build_layout(db, declared, form.hidden, members))

@@ -42,14 +42,18 @@ class UnknownSyntax(Exception):
 
 
 class FormColumn(msgspec.Struct, frozen=True, array_like=True):
-    """A column. `collation`: "" unless it holds text. `is_json`: MariaDB checks that its text is JSON."""
+    """A column. `collation`: "" unless it holds text. `is_json`: MariaDB checks that its text is JSON.
+
+    `is_copied` is false for MariaDB's own columns. In a form that 3.5.0 has stored, it is also false for invisible
+    columns. That form differs from the catalogue, so the table is loaded again and its copy gains them.
+    """
 
     name: str
     declaration: str
     collation: str = ""
     is_json: bool = False
     is_generated: bool = False
-    is_visible: bool = True
+    is_copied: bool = True
     is_row_end: bool = False
     is_nullable: bool = True
     is_counter: bool = False
@@ -65,7 +69,7 @@ class FormColumn(msgspec.Struct, frozen=True, array_like=True):
     @property
     def storage(self) -> tuple[Any, ...]:
         """All that decides how its values are read, and nothing else."""
-        return self.declaration, self.collation, self.is_json, self.is_generated, self.is_visible
+        return self.declaration, self.collation, self.is_json, self.is_generated, self.is_copied
 
 
 class ServerRules(NamedTuple):
@@ -205,7 +209,7 @@ def _take_attribute(tokens: deque[str], parsed: ParsedColumn) -> ParsedColumn:  
             _take_word(tokens, "VIRTUAL", "STORED", "PERSISTENT")
             changes = {"is_generated": True}
         case "VISIBLE" | "INVISIBLE":
-            changes = {"is_visible": word == "VISIBLE"}
+            pass
         case "FIRST":
             parsed = parsed._replace(after="")
         case "AFTER":
@@ -294,7 +298,7 @@ def is_widening(old: FormColumn, new: FormColumn) -> bool:
     """Check whether the type of `new` holds each value of `old`, and whether a SELECT then gives the same value."""
     names = (old.type_name, new.type_name)
     keeps_sign = "unsigned" in old.declaration or "unsigned" not in new.declaration
-    # `storage[2:]` tells whether the column is JSON, generated and visible.
+    # `storage[2:]` tells whether the column is JSON, generated and copied.
     if (old.charset, old.storage[2:]) != (new.charset, new.storage[2:]) or old.is_generated:
         return False
     if old.declaration == new.declaration:

@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple, Self
 
@@ -29,6 +29,8 @@ from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
+from plugins.mysql.invisible import ROW_KEY, find_hidden_key, find_hidden_periods
+from plugins.mysql.session import READ_DEFAULTS, READ_SETTINGS, SessionDefaults
 from plugins.mysql.time_zones import format_zone, identify_zone
 from plugins.mysql.types import MAX_SCALE
 from plugins.shared.network.tunnel import TunnelLoop
@@ -48,6 +50,7 @@ from plugins.sql.database import (
     DatabaseWriter,
     DigestingReader,
     FetchRows,
+    KeyRequired,
     Row,
     RowPage,
     SortKey,
@@ -69,6 +72,7 @@ from plugins.sql.server import (
     STALL_TIMEOUT,
     ServerDatabase,
     detect_dead_peer,
+    parse_version,
 )
 from plugins.sql.url import (
     ConnectionSettings,
@@ -102,7 +106,7 @@ NO_TABLE = 1146
 LOCK_TIMEOUT = 1205
 CONCURRENT_DDL = 1684
 CANNOT_CONNECT = 2003
-SERVER_ERRORS = (range(2000), range(3000, 5000))
+SERVER_ERRORS = (range(2000), range(3000, 5000), range(6000, 9000))
 """Other error numbers come from the driver or from a proxy: the connection broke."""
 DATE_LENGTH = 10
 """Characters of a date without a time."""
@@ -118,14 +122,7 @@ MAX_INT64 = INTEGER_RANGES["int64"][1]
 MAX_NAME_LENGTH = 64
 """Characters, whatever their bytes, of the name of a table, a column or an index."""
 MAX_KEY_LENGTH = 3072
-"""The most characters in a value of a key. No index holds more, and `_READ_SETTINGS` lets the server sort that many."""
-_READ_SETTINGS = """
-SET max_sort_length = 16384, sort_buffer_size = CAST(greatest(@@sort_buffer_size, 2097152) AS UNSIGNED),
-sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
-                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',ALLOW_INVALID_DATES')"""
-"""Settings of a session that reads. By default the server sorts by the first 1024 bytes of a value only, and refuses to
-compare a column with a zero date that the column holds.
-"""
+"""The most characters in a value of a key. No index holds more, and `READ_SETTINGS` lets the server sort that many."""
 
 _without_tls: set[tuple[object, ...]] = set()
 """Servers that cannot encrypt, as far as this process knows. Asking costs a connection."""
@@ -204,8 +201,16 @@ _LOG_PURGED_REMEDY = (
 )
 _TIMEOUT_REMEDY = "raise timeout, or create an index on the columns of key and range"
 _UNKNOWN_ZONE_REMEDY = 'load its time zone tables, or give data_timezone an offset such as "+08:00"'
+_KEY_REMEDY = (
+    "the server needs a primary key in each table ({}): create the table yourself with one, or add one to it, such as "
+    "`row_id bigint AUTO_INCREMENT PRIMARY KEY`; or give the sink a `key`, and the mode upsert"
+)
+_ROW_LOG_REMEDY = (
+    "a sink needs binlog_format = ROW or MIXED; run `SET GLOBAL binlog_format = 'ROW'`, and add it to the configuration"
+)
 _BAD_VALUE = (1118, 1264, 1265, 1292, 1300, 1365, 1366, 1367, 1406, 1416, 1690, 3140, 3157, 3643, 3751, 3988, 4078)
 """Errors for a value that is malformed, too long or out of range."""
+_BAD_VECTOR = (6136, 6137, 6138)
 _BAD_ROW = (1048, 1062, 1216, 1217, 1263, 1364, 1369, 1451, 1452, 1526, 1586, 1644, 1761, 1762, 3819, 4025)
 """Errors for a row that breaks NOT NULL, UNIQUE, a foreign key or CHECK, has no partition, or fails a trigger."""
 _READ_ONLY_ERRORS = (1792, 1836, 1874)
@@ -222,33 +227,28 @@ _ERRORS: dict[int, tuple[type[CollectError], str, Remedy]] = {
     1130: (Permanent, NOT_ADMITTED, "create the user for the address of this host too"),
     1142: (Permanent, "permission", _PRIVILEGE_REMEDY),
     NO_TABLE: (Permanent, "source-missing", "check the name of the table"),
-    **dict.fromkeys(_BAD_VALUE, (Permanent, "value", "")),
+    **dict.fromkeys((*_BAD_VALUE, *_BAD_VECTOR), (Permanent, "value", "")),
     **dict.fromkeys(_BAD_ROW, (Permanent, "refused", "")),
     **dict.fromkeys((1053, 1158, 1159, 1160, 1161, 1317, 1927), (Retryable, "unreachable", "")),  # ended by the server
     **dict.fromkeys((3032, 3168, 3169, 4031), (Retryable, "unreachable", "")),  # offline, killed, or idle for too long
     **dict.fromkeys((3058, 3098, 3100, 3101, 3572, 4060), (Retryable, "conflict", "")),  # locks and group replication
+    1173: (KeyRequired, "server", _KEY_REMEDY.format("innodb_force_primary_key")),
     1213: (Retryable, "conflict", "two transactions waited for each other"),
     1227: (Permanent, "permission", "ask for the privileges REPLICATION SLAVE and REPLICATION CLIENT"),
     1236: (Permanent, "source-changed", _LOG_PURGED_REMEDY),
     1298: (Permanent, "options", _UNKNOWN_ZONE_REMEDY),
+    1665: (Permanent, "server", _ROW_LOG_REMEDY),
     1698: (Permanent, "credentials", CREDENTIALS_REMEDY),
     1969: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3024: (Permanent, "timeout", _TIMEOUT_REMEDY),
     3159: (Permanent, "credentials", ("the server wants encrypted connections: ", Phrase("tls-on", 'set tls = "on"'))),
+    3750: (KeyRequired, "server", _KEY_REMEDY.format("sql_require_primary_key")),
+    4108: (KeyRequired, "server", _KEY_REMEDY.format("sql_generate_invisible_primary_key")),
 }
 
 
 _TYPES = {"integer": "BIGINT", "text": "LONGTEXT", "timestamp": "DATETIME(6)"}
 _MARIADB_TYPES = ("uuid", "inet4", "inet6", "year(2)")
-_STRICT_MODE = """
-sql_mode = concat(replace(replace(replace(replace(@@sql_mode, 'TRADITIONAL', ''), 'NO_ZERO_DATE', ''),
-                  'NO_ZERO_IN_DATE', ''), 'EMPTY_STRING_IS_NULL', ''), ',STRICT_ALL_TABLES,NO_AUTO_VALUE_ON_ZERO')"""
-"""Refuses values that do not fit. Stores zero dates, empty text and an AUTO_INCREMENT of 0 as they are."""
-
-
-GENERATED_KEY = "my_row_id"
-"""The invisible primary key that MySQL can add to a table without one."""
-_GENERATES_KEYS = "SHOW VARIABLES WHERE variable_name = 'sql_generate_invisible_primary_key' AND value = 'ON'"
 _SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
 """A zero date, or a time that is negative or longer than a day."""
 _COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
@@ -338,7 +338,7 @@ class Mysql(ServerDatabase):
         self.server_setting = ""
         """The value of `time_zone` that means `server_zone`, such as SYSTEM."""
         self._read_connection: Any = None
-        """The driver's connection that has the settings `_READ_SETTINGS`."""
+        """The driver's connection that has the settings `READ_SETTINGS`."""
         self._kept_limits = ""
         """The statement of `_limit_waits`, if it stays in force between transactions."""
         self._has_snapshot = False
@@ -363,19 +363,21 @@ class Mysql(ServerDatabase):
         limit = f"max_statement_time = {timeout}" if self.is_mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
-        # The version in the greeting may be that of a proxy.
-        [[self.max_packet, self.server_setting, abbreviation, version]] = await self.fetch_rows(
-            "SELECT @@max_allowed_packet, @@time_zone, @@system_time_zone, @@version"
-        )
-        self.is_mysql_5 = version.startswith("5.") and not self.is_mariadb
-        system = "MariaDB" if "MariaDB" in version else "MySQL"
-        self._check_version(system, version, OLDEST_TESTED[system])
+        [row] = await self.fetch_rows(READ_DEFAULTS)
+        defaults = SessionDefaults(*row)
+        self.max_packet = defaults.max_packet
+        self.server_setting = defaults.time_zone
+        self.is_mysql_5 = defaults.version.startswith("5.") and not self.is_mariadb
+        system = "MariaDB" if "MariaDB" in defaults.version else "MySQL"
+        self._check_version(system, defaults.version, OLDEST_TESTED[system])
 
-        self.server_zone = await identify_zone(self, self.server_setting, abbreviation)
-        # The zone is not UTC if a read has had to connect again.
-        zone = format_zone(self.time_zone, self.server_zone, self.server_setting)
-        await self.execute(f"SET time_zone = {PLACEHOLDER}, {_STRICT_MODE}, {limit}, {waits}", zone)
+        settings = defaults.format_settings(may_run_user_sql=self._settings.may_run_user_sql)
+        await self.execute(f"SET {settings}, {limit}, {waits}")
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        self.server_zone = await identify_zone(self, self.server_setting, defaults.zone_abbreviation)
+        if self.time_zone != UTC:  # a read has had to connect again
+            zone = format_zone(self.time_zone, self.server_zone, self.server_setting)
+            await self.execute(f"SET time_zone = {PLACEHOLDER}", zone)
         return self
 
     async def close(self) -> None:
@@ -532,7 +534,7 @@ class Mysql(ServerDatabase):
 
     async def _apply_read_settings(self) -> None:
         if self._read_connection is not self.connection:
-            await self.execute(_READ_SETTINGS)
+            await self.execute(READ_SETTINGS)
             self._read_connection = self.connection
 
     async def begin_transaction(self, *, read_only: bool) -> None:
@@ -595,7 +597,7 @@ class Mysql(ServerDatabase):
         return f", lock_wait_timeout = {max(1, int(seconds))}" if self._lock_wait < self._usual_lock_wait else ""
 
     async def begin_snapshot(self) -> None:
-        await self.execute(_READ_SETTINGS)
+        await self.execute(READ_SETTINGS)
         await self.renew_snapshot()
         await self.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         self._in_transaction = self._has_snapshot = True
@@ -639,7 +641,7 @@ class Mysql(ServerDatabase):
 
     def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
         first, *rest = statement.split(PLACEHOLDER)
-        literals = map(self.connection.escape, values)
+        literals = map(self.connection.choose_escape(), values)
         return first + "".join(literal + part for literal, part in zip(literals, rest, strict=True))
 
     async def _kill_query(self) -> None:
@@ -754,7 +756,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             self._db.fetch_rows(f"SHOW INDEX FROM {source}"),
             self._list_json_columns(schema, [name] if may_check_json else []),
         )
-        return await self._build_table_schema(source, columns, shown, indexes, [column for _, column in documents])
+        return await self._build_table_schema(
+            (schema, name), columns, shown, indexes, [column for _, column in documents]
+        )
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
         tables = dict[str, TableSchema]()
@@ -779,9 +783,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         documents = group_rows(await self._list_json_columns(schema, keyed))
         return {
             name: await self._build_table_schema(
-                source, columns, shown[name], indexes[name], [column for (column,) in documents[name]]
+                (schema, name), columns, shown[name], indexes[name], [column for (column,) in documents[name]]
             )
-            for name, source, columns in zip(keyed, sources, described, strict=True)
+            for name, columns in zip(keyed, described, strict=True)
         }
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:
@@ -801,15 +805,26 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         return await self._db.fetch_rows(statement.format(where), schema, *names)
 
     async def _build_table_schema(
-        self, source: str, described: Sequence[Column], shown: Sequence[Row], index_rows: Sequence[Row], json: list[str]
+        self,
+        table: TableName,
+        described: Sequence[Column],
+        shown: Sequence[Row],
+        index_rows: Sequence[Row],
+        json: list[str],
     ) -> TableSchema:
         """Add the details of the catalogue to the `described` columns of a table.
 
         `shown`, `index_rows`: as from SHOW FULL COLUMNS and SHOW INDEX. `json`: see `_list_json_columns`.
         """
+        source = self._db.quote_table(*table)
         columns = {column.name: column for column in described}
-        if invisible_key := await self._list_invisible_key(shown, columns):
-            listed = self._db.quote_columns([row[0] for row in shown if row[0] in columns or row[0] in invisible_key])
+        hidden_key = await find_hidden_key(self._db, shown, columns)
+        columns.pop(hidden_key, None)
+        periods = await find_hidden_periods(self._db, table, shown, columns) if self._db.is_mariadb else set()
+        names = [name for name, *_ in shown if name != hidden_key and name not in periods]
+        has_invisible_columns = not columns.keys() >= set(names)
+        if has_invisible_columns:
+            listed = self._db.quote_columns(names)
             columns = {column.name: column for column in await self._describe_result(listed, source)}
 
         for column, declared, collation, _, _, default, *_ in shown:
@@ -820,22 +835,15 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
 
         indexes, prefix_indexes = _parse_indexes(index_rows)
         primary = indexes.pop("PRIMARY", None)
+        if hidden_key:
+            primary = None
         return TableSchema(
             columns=columns,
             key=primary.columns if primary else (),
             indexes=[*filter(None, [primary]), *indexes.values()],
             prefix_indexes=list(prefix_indexes.values()),
-            has_hidden_columns=len(shown) > len(columns),
+            hidden_key=hidden_key,
         )
-
-    async def _list_invisible_key(self, shown: Sequence[Row], visible: Container[str]) -> list[str]:
-        """List the columns of the key that SELECT * leaves out. `shown`: the rows of SHOW FULL COLUMNS.
-
-        A sink ignores the key that its own server adds to the tables that it creates without one.
-        """
-        names = [name for name, _, _, _, key, *_ in shown if key == "PRI" and name not in visible]
-        is_generated = names == [GENERATED_KEY] and self._db.settings.target and not self._db.is_mariadb
-        return [] if is_generated and await self._db.fetch_rows(_GENERATES_KEYS) else names
 
     async def fetch_definition(self, kind: str, quoted: str) -> dict[str, Any]:
         """Return the row of SHOW CREATE, by the names of its columns. `kind`: such as TABLE.
@@ -1149,6 +1157,8 @@ class MysqlReader(DigestingReader[Mysql]):
 
 
 class MysqlEditor(DatabaseEditor[Mysql]):
+    row_key = f"{ROW_KEY} bigint unsigned NOT NULL AUTO_INCREMENT PRIMARY KEY"
+
     async def execute_exclusive(self, statement: str) -> None:
         db = self._db
 
@@ -1212,9 +1222,15 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         plain, _, collation = declaration.rpartition(" COLLATE ")
         if plain and not await self._db.fetch_rows(_COLLATION_EXISTS, collation):
             return plain
+        if declaration.startswith("vector") and not await self._has_vectors():
+            return None
         if declaration == "geomcollection" and self._db.is_mysql_5:  # MySQL 8 has introduced this spelling
             return "geometrycollection"
         return None if declaration in _MARIADB_TYPES and not self._db.is_mariadb else declaration
+
+    async def _has_vectors(self) -> bool:
+        [[version]] = await self._db.fetch_rows("SELECT @@version")
+        return parse_version(version) >= ((11, 7) if self._db.is_mariadb else (9,))
 
     def is_declared_as(self, column: Column, field: Field) -> bool:
         """Ignore what the catalogue adds: the collation of the table, and in MariaDB an integer's display width."""
@@ -1234,6 +1250,8 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         actions = [f"MODIFY {self.format_column(column)}" for column in change.columns]
         if change.key is not None and table.key:
             actions.insert(0, "DROP PRIMARY KEY")
+        if change.key and table.hidden_key:
+            actions.insert(0, f"DROP PRIMARY KEY, DROP COLUMN {table.hidden_key}")
         if change.key:
             actions.append(f"ADD PRIMARY KEY ({self._db.quote_columns(change.key)})")
         await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, name)} {', '.join(actions)}")
@@ -1330,7 +1348,8 @@ class MysqlWriter(DatabaseWriter[Mysql]):
         if prefers_bulk and await self._try_bulk_insert(prefix, columns, suffix):
             return
 
-        rows = (f"({', '.join(map(self._db.connection.escape, row))})" for row in zip(*columns, strict=True))
+        escape = self._db.connection.choose_escape()
+        rows = (f"({', '.join(map(escape, row))})" for row in zip(*columns, strict=True))
         statement = f"{prefix} {', '.join(rows)} {suffix}"
         size = len(statement.encode("utf-8", "surrogateescape")) + PACKET_HEADER
         if size > self._db.max_packet:
@@ -1391,6 +1410,8 @@ class MysqlWriter(DatabaseWriter[Mysql]):
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         """Compare texts exactly, because a collation takes different ones for equal, and the rest as it is stored."""
+        if value is not None and column.declaration.startswith("vector"):  # MySQL compares it only with a vector
+            return SqlCondition(f"CAST({column.quoted} AS BINARY) = {PLACEHOLDER}", (value,))
         if value is not None and column.kind in ("text", "json"):
             is_binary_json = column.kind == "json" and not self._db.is_mariadb
             stored = f"CAST({PLACEHOLDER} AS JSON)" if is_binary_json else PLACEHOLDER

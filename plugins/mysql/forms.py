@@ -170,7 +170,7 @@ class _FormEditor:
         elif verb in ("CHANGE", "MODIFY"):
             definition = tokens[1:] if verb == "CHANGE" else tokens  # CHANGE names the old column first
             self._change_column(name, parse_column(definition, self._collation, self._server))
-        elif not re.match(r"(SET|DROP) DEFAULT\b", join_words(tokens[1:])):  # an ALTER COLUMN
+        elif not re.match(r"((SET|DROP) DEFAULT|SET (IN)?VISIBLE)\b", join_words(tokens[1:])):  # an ALTER COLUMN
             raise UnknownSyntax
 
     def _add_column(self, tokens: Sequence[str], *, optional: bool) -> None:
@@ -190,13 +190,13 @@ class _FormEditor:
             return
         if value == "" and self._sql_mode & _EMPTY_STRING_IS_NULL:
             raise UnknownSyntax
-        if value is not None and parsed.column.is_visible:
+        if value is not None:
             self._change.filled[name] = value
 
     def _drop_column(self, column: FormColumn) -> None:
         if column.name in self._form.key:
             self._need_load("its key has changed")
-        elif column.is_visible:
+        elif column.is_copied:
             self._change.dropped.append(column.name)
 
     def _change_column(self, name: str, parsed: ParsedColumn) -> None:
@@ -205,7 +205,7 @@ class _FormEditor:
         is_key = old.name in self._form.key
         if parsed.is_primary:
             self._key = [new.name]
-        if new.name != old.name and old.is_visible:
+        if new.name != old.name and old.is_copied:
             self._change.renamed[old.name] = new.name
 
         if new.storage != old.storage:

@@ -27,7 +27,7 @@ _system_zones: dict[tuple[str, str], str] = {}
 
 
 async def identify_zone(db: Database, setting: str, abbreviation: str) -> str:
-    """Name the zone of a session that still has the server's `setting`. Returns `SYSTEM` if no known zone matches."""
+    """Name the zone that the server's `setting` of `time_zone` means. Returns `SYSTEM` if no known zone matches."""
     if setting != SYSTEM:
         return normalize_zone(setting)
     if abbreviation == UTC:
@@ -65,7 +65,8 @@ async def _match_system_zone(db: Database) -> str:
 
 async def _fetch_offsets(db: Database, instants: str) -> dict[int, dt.timedelta]:
     """Ask for the offset at each instant. `instants`: a query whose column `seconds` counts from 1970."""
-    offset = "TIMESTAMPDIFF(SECOND, '1970-01-01', FROM_UNIXTIME(seconds)) - seconds"
+    local_time = f"CONVERT_TZ(FROM_UNIXTIME(seconds), '+00:00', '{SYSTEM}')"  # the session has UTC
+    offset = f"TIMESTAMPDIFF(SECOND, '1970-01-01', {local_time}) - seconds"
     rows = await db.fetch_rows(f"SELECT seconds, {offset} FROM ({instants}) AS instants")  # noqa: S608 -- numbers
     return {int(seconds): dt.timedelta(seconds=int(length)) for seconds, length in rows}
 

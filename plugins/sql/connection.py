@@ -119,6 +119,11 @@ class SqlOptions(PluginOptions, kw_only=True):
         """Whether row-level security may hide rows. A source that follows a log has no such option."""
         return False
 
+    @property
+    def has_query(self) -> bool:
+        """Whether the rows come from a query that the user has written."""
+        return False
+
     def check_schema(self, schema: str | None) -> None:
         """Raise InvalidOption if the option `schema` asks for all schemas of a database that has none."""
         if schema == ALL_SCHEMAS and not self.dialect.has_schemas:
@@ -182,12 +187,14 @@ async def connect_database(
     inspected_target: str = "",
     pooled: bool = True,
     replication: bool = False,
+    runs_script: bool = False,
     allow_hidden_rows: bool = False,
 ) -> Database:
     """Connect to the database of the options. `target`, `inspected_target`, `replication`: see `ConnectionSettings`.
 
     Without `pooled` the connection is a new one, and is never used again. Use that if its session may be changed, for
     example by a query of the user. `allow_hidden_rows`: accept row-level security whatever the options say.
+    `runs_script`: the connection is for a script of the user.
     """
     options: SqlOptions = context.options
     url = options.parsed_url
@@ -209,6 +216,7 @@ async def connect_database(
         target=target,
         inspected_target=inspected_target,
         route=get_route(context.network),
+        may_run_user_sql=runs_script or options.has_query,
         replication=replication,
         alert=context.alert if url.path else None,
         allow_hidden_rows=allow_hidden_rows,

@@ -76,6 +76,10 @@ ChangeCounter = Callable[[str, str, int], None]
 """See `PluginContext.count_changed_values`."""
 
 
+class KeyRequired(Permanent):
+    """The server refuses to create or change a table that has no primary key."""
+
+
 class Column(msgspec.Struct, frozen=True, kw_only=True):
     """A column of a table or query.
 
@@ -203,8 +207,8 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
     """The primary key, where `key` is SQLite's rowid instead."""
     inherited: bool = False
     """Whether a SELECT also returns rows of child tables, to which the indexes and constraints do not apply."""
-    has_hidden_columns: bool = False
-    """Whether it has invisible columns that are not among `columns`."""
+    hidden_key: str = ""
+    """The column of a surrogate primary key that is left out of `columns`, `key` and `indexes`."""
     user_rows: str = ""
     """The condition that leaves out an extension's own rows with `ALL_SCHEMAS`; see also `excludes_child_rows`."""
 
@@ -500,6 +504,10 @@ class Database(abc.ABC):
     def quote_table(self, schema: str | None, name: str) -> str:
         schema, name = self.locate_table(schema, name)
         return self.quote_name(schema, name) if schema else self.quote_name(name)
+
+    def choose_null_test(self, column: Column) -> str:
+        """Return `null_test`, or the plain test for bytes, because MySQL has no other one for a vector."""
+        return "IS NULL" if column.kind == "binary" else self.null_test
 
     def quote_columns(self, names: Iterable[str]) -> str:
         return ", ".join(map(self.quote_name, names))
@@ -957,6 +965,12 @@ class DigestingReader(DatabaseReader[D_co]):
 class DatabaseEditor(DatabaseRole[D_co]):
     """Chooses the declarations of columns, and creates and changes schemas and tables."""
 
+    row_key = ""
+    """For a database that may raise `KeyRequired`, the definition of a surrogate primary key for a work table.
+
+    The catalogue describes that column only as `TableSchema.hidden_key`.
+    """
+
     async def create_schema(self, schema: str) -> None:
         """Create a schema if it is missing. Others may do so at the same moment. Needs a `default_schema`."""
         raise NotImplementedError
@@ -1124,7 +1138,7 @@ class DatabaseWriter(DatabaseRole[D_co]):
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         if value is None:
-            return SqlCondition(f"{column.quoted} {self._db.null_test}")
+            return SqlCondition(f"{column.quoted} {self._db.choose_null_test(column)}")
         placeholder, parameter = self.bind_encoded(column, value)
         return SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
 

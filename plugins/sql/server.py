@@ -318,8 +318,8 @@ class ServerDatabase(Database):
 
     def _check_version(self, system: str, version: str, oldest_tested: str) -> None:
         """Set `version_warning`. An older server is not refused, because most of what a task needs may work there."""
-        numbers = _parse_version(version)
-        if numbers and numbers < _parse_version(oldest_tested):
+        numbers = parse_version(version)
+        if numbers and numbers < parse_version(oldest_tested):
             self.version_warning = (
                 f"the server is {system} {'.'.join(map(str, numbers))}, and the oldest tested version is "
                 f"{oldest_tested}; upgrade it if a statement fails"
@@ -331,7 +331,7 @@ class ServerDatabase(Database):
         return kind(f"{self.label}: {text}" + (f"; {format_remedy(remedy)}" if remedy else ""), code=code)
 
 
-def _parse_version(text: str) -> tuple[int, ...]:
+def parse_version(text: str) -> tuple[int, ...]:
     """Return the numbers with which a version begins: (10, 6, 4) for `10.6.4-MariaDB`."""
     match = re.match(r"\d+(\.\d+)*", text)
     return tuple(map(int, match[0].split("."))) if match else ()

@@ -271,6 +271,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `inspected_target`: the `target` of a sink that only reads its tables on this connection.
     `renewed_password`: takes the place of `password`, if that comes from a command.
     `route`: the SSH tunnel and the TLS files of a named connection.
+    `may_run_user_sql`: the session keeps the server's dialect of SQL, for a query or a script of the user.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     `allow_hidden_rows`: row-level security may hide rows; see `plugins.shared.reading.row_security`.
     `excludes_child_rows`: the rows of tables that inherit from a sink's table are not its own; they have their copies.
@@ -286,6 +287,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     inspected_target: str = ""
     route: Route = DIRECT
+    may_run_user_sql: bool = False
     replication: bool = False
     alert: RaiseAlert | None = None
     allow_hidden_rows: bool = False

@@ -5,6 +5,7 @@ the lock writes the record.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import hashlib
 from typing import Literal, Self
 
 import msgspec
@@ -18,7 +19,6 @@ RECORD_TABLE = "_collect_migration"
 RECORD_FORMAT = 2
 """Format 1 lacks `time_zone`. The versions that write it would ignore the zone, and so must not continue format 2."""
 _LOCK_KEY = 0x636F6C6C6D696772
-_MYSQL_LOCK = "concat('collect-migrate-', md5(database()))"
 
 MigrationStep = Literal["prepare", "load", "index", "compare", "clean up", "giving up"]
 """The next step. "compare" includes the cut-over. From "clean up" on, the application may be writing to the sink."""
@@ -185,7 +185,11 @@ class RecordTable:
 
     async def try_lock(self) -> bool:
         """Take the lock of this database, which ends with the session. Returns False if another session has it."""
-        call = f"pg_try_advisory_lock({_LOCK_KEY})" if is_postgresql(self.db) else f"GET_LOCK({_MYSQL_LOCK}, 0)"
+        if is_postgresql(self.db):
+            call = f"pg_try_advisory_lock({_LOCK_KEY})"
+        else:  # MySQL 9.6 has no function md5
+            digest = hashlib.md5(self.schema.encode(), usedforsecurity=False).hexdigest()
+            call = f"GET_LOCK('collect-migrate-{digest}', 0)"
         [[is_locked]] = await self.db.fetch_rows(f"SELECT {call}")
         return bool(is_locked)
 

@@ -151,10 +151,6 @@ async def _inspect_each_table(source: Database, names: Sequence[str], inventory:
             message = "its AUTO_INCREMENT counts for each group of the primary key, which only MyISAM can do"
             remedy = "add an index that begins with that column, which makes the source use one counter too"
             inventory.findings.append(Finding("obstacle", "counter", name, message, remedy))
-        if table.has_hidden_columns:
-            message = "the values of its invisible columns are not copied"
-            remedy = "make the columns visible in the source"
-            inventory.findings.append(Finding("loss", "invisible-columns", name, message, remedy))
         if "WITH SYSTEM VERSIONING" in definition.rpartition("\n)")[2]:
             message = "only the current rows of this system-versioned table are copied, not its history"
             remedy = "save the history with `mariadb-dump --dump-history`"

@@ -140,6 +140,10 @@ class SqlSourceOptions(SqlTableOptions):
         return [self.key] if isinstance(self.key, str) and self.key else list(self.key)
 
     @property
+    def has_query(self) -> bool:
+        return self.query is not None
+
+    @property
     def is_whole_schema(self) -> bool:
         return self.query is None and self.table is None
 

@@ -722,7 +722,7 @@ class TableFitter(SinkPart):
             if isinstance(error, Retryable):
                 is_final = error.code != "conflict"
             else:
-                is_final = error.code in ("column", "schema-changed")
+                is_final = error.code in ("column", "schema-changed", "server")
             if is_final or not may_fail:
                 raise
             self._compact |= error.code == "value" or "too big" in str(error)

@@ -238,18 +238,20 @@ class ChangeWriter(ShardWriter):
         db = self.db
         table = self.schemas.quote_table(self.get_table(write.name))
         stored = await self.schemas.describe_columns(self.get_table(write.name))
-        listed = ", ".join(column.quoted for column in stored.values())  # * would leave out an invisible key
+        listed = ", ".join(column.quoted for column in stored.values())  # * would leave out invisible columns
         await self._create_scratch_table(MOVED_ROWS, f"{listed} FROM {table}")
         columns, keys = await self._encode_fields(write, self._key)
         keys = list(dict.fromkeys(keys))
         for chunk in chunk_by_count(keys, ROWS_PER_STATEMENT):
             where = db.writer.match_encoded_keys(columns, chunk)
-            await db.execute(f"INSERT INTO {MOVED_ROWS} SELECT {listed} FROM {table} WHERE {where.text}", *where.values)
+            rows = f"SELECT {listed} FROM {table} WHERE {where.text}"
+            await db.execute(f"INSERT INTO {MOVED_ROWS} ({listed}) {rows}", *where.values)
 
     async def _create_scratch_table(self, name: str, selected: str) -> None:
         await self.drop_scratch_table(name)
         temporary = "TEMPORARY " if self.db.typed else ""  # SQLite has one writer, and may not open a second database
-        await self.db.execute(f"CREATE {temporary}TABLE {name} AS SELECT {selected} LIMIT 0")
+        key = f" ({self.db.editor.row_key})" if self.db.editor.row_key else ""
+        await self.db.execute(f"CREATE {temporary}TABLE {name}{key} AS SELECT {selected} LIMIT 0")
 
     async def drop_scratch_table(self, name: str) -> None:
         temporary = "" if self.db.transactional_ddl else "TEMPORARY "  # without the word, MySQL would commit
@@ -309,9 +311,8 @@ class ChangeWriter(ShardWriter):
         async with self._stage_values(table, [*key, *key], moves) as staged:
             selected = [*staged[len(key) :], *map(db.quote_name, others)]
             aliased = ", ".join(f"{value} AS _collect_moved_{n}" for n, value in enumerate(selected))
-            indexed = (
-                f"(SELECT DISTINCT * FROM {STAGED_VALUES}) AS {STAGED_VALUES}"  # MariaDB builds an index for a subquery
-            )
+            # MariaDB builds an index for a subquery.
+            indexed = f"(SELECT DISTINCT {', '.join(staged)} FROM {STAGED_VALUES}) AS {STAGED_VALUES}"
             joined = f"{MOVED_ROWS} JOIN {indexed} ON {join_on_key(MOVED_ROWS, key, staged)}"
             rows = f"SELECT * FROM (SELECT {aliased} FROM {joined}) AS moved WHERE 1 = 1"
             into = db.writer.build_insert_prefix(table, db.quote_columns(names))

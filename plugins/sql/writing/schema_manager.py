@@ -26,6 +26,7 @@ from plugins.sql.database import (
     Column,
     Database,
     ForeignKey,
+    KeyRequired,
     SqlCondition,
     TableChange,
     TableSchema,
@@ -267,13 +268,12 @@ class SchemaManager:
 
         db = self._db
         quoted_name = self.quote_table(name)
-        known = index_columns(self._db, table)
         try:
             if table is None:
                 await self.ensure_schema(name)
                 if before_change:
                     await before_change()
-                await db.execute(self.build_create_table(name, columns, key))
+                await self._create_table(name, columns, key)
                 return True
 
             async with db.editor.lock_definition(quoted_name):
@@ -281,14 +281,12 @@ class SchemaManager:
                     return False
                 if before_change:
                     await before_change()
-                if changed := [column for column in columns if db.fold_case(column.name) in known]:
-                    await self._alter_columns(name, table, changed)
-                for column in columns:
-                    if db.fold_case(column.name) not in known:
-                        await db.editor.execute_exclusive(self._build_add_column(name, column))
-                for statement in self.build_unique_index(name, table, key):
-                    await db.editor.execute_exclusive(statement)
+                await self._change_columns(name, table, columns, key)
                 return True
+        except KeyRequired as error:
+            if await self._add_row_key(name, table):
+                return False
+            raise KeyRequired(f"table {name}: {error}", code=error.code) from error
         except Permanent as error:
             # In a table that scopes share, the database's message could show one scope the rows of another.
             if not self.scope or table is None or error.code not in ("value", "refused"):
@@ -297,6 +295,42 @@ class SchemaManager:
             raise Permanent(f"table {name} cannot get {listed}; change it by hand", code=error.code) from None
         finally:
             self.forget_table(name)
+
+    async def _change_columns(
+        self, name: str, table: TableSchema, columns: Sequence[Field], key: Sequence[str]
+    ) -> None:
+        """Change the columns that a table has, add the others, and index the key."""
+        db = self._db
+        known = index_columns(db, table)
+        if changed := [column for column in columns if db.fold_case(column.name) in known]:
+            await self._alter_columns(name, table, changed)
+        for column in columns:
+            if db.fold_case(column.name) not in known:
+                await db.editor.execute_exclusive(self._build_add_column(name, column))
+        for statement in self.build_unique_index(name, table, key):
+            await db.editor.execute_exclusive(statement)
+
+    async def _create_table(self, name: str, columns: Sequence[Field], key: Sequence[str]) -> None:
+        """Create a table. A staging table without a key gets a surrogate one if the server demands it."""
+        try:
+            await self._db.execute(self.build_create_table(name, columns, key))
+        except KeyRequired:
+            if not any(column.name == SHARD_COLUMN for column in columns):
+                raise
+            await self._db.execute(self.build_create_table(name, columns, key, has_row_key=True))
+
+    async def _add_row_key(self, name: str, table: TableSchema | None) -> bool:
+        """Give a staging table a surrogate key after `KeyRequired`. Returns False for any other table.
+
+        The staging table is that of an interrupted run, from a time when the server did not demand a key.
+        """
+        if table is None or SHARD_COLUMN not in table.columns:
+            return False
+        with contextlib.suppress(Permanent):  # another shard was faster, or the caller's next attempt fails too
+            await self._db.editor.execute_exclusive(
+                f"ALTER TABLE {self.quote_table(name)} ADD {self._db.editor.row_key}"
+            )
+        return True
 
     async def index_scopes(self, name: str) -> None:
         """Index the column of the scope in a table without a key, so that the rows of one scope are found quickly."""
@@ -393,20 +427,31 @@ class SchemaManager:
         """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""
         await self._follow_key_columns(name, keyed_table, key, extra)
 
+        listed = self._db.quote_columns(key)
+        text = f"'{'x' * MAX_NAME_LENGTH}' AS {self._db.quote_name(extra)}"
+        create = f"CREATE TABLE IF NOT EXISTS {self.quote_table(name)}"
+        no_rows = f"SELECT {listed}, {text} FROM {self.quote_table(keyed_table)} LIMIT 0"
+        if self._db.editor.row_key and await self.describe_table(name) is None:
+            await self._try_primary_key(name, f"{create} (PRIMARY KEY ({listed})) AS {no_rows}")
+
         def plan_ddl(table: TableSchema | None) -> list[str]:
-            quoted_name = self.quote_table(name)
-            listed = self._db.quote_columns(key)
-            text = f"'{'x' * MAX_NAME_LENGTH}' AS {self._db.quote_name(extra)}"
-            create = (
-                f"CREATE TABLE IF NOT EXISTS {quoted_name} AS "
-                f"SELECT {listed}, {text} FROM {self.quote_table(keyed_table)} LIMIT 0"
-            )
-            index = f"CREATE UNIQUE INDEX {self._name_index(name, 'key')} ON {quoted_name} ({listed})"
+            index = f"CREATE UNIQUE INDEX {self._name_index(name, 'key')} ON {self.quote_table(name)} ({listed})"
             if table is None:
-                return [create, index]
+                return [f"{create} AS {no_rows}", index]
             return [] if table.indexes else [index]
 
         await self._apply_ddl(name, plan_ddl)
+
+    async def _try_primary_key(self, name: str, statement: str) -> TableSchema | None:
+        """Execute a statement that gives a key table a primary key, which the server may demand. Returns the table.
+
+        It may fail, because another shard was faster, or because only a unique index can hold so long a key.
+        """
+        if self.may_alter:
+            with contextlib.suppress(Permanent):
+                await self._db.execute(statement)
+            self.forget_table(name)
+        return await self.track_table(name)
 
     async def _follow_key_columns(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         """Give an existing key table the types of the key columns. It is dropped if it was made for another key."""
@@ -418,9 +463,15 @@ class SchemaManager:
         if self._db.typed:  # in SQLite, each value keeps its own type
             for field, column in wanted.items():
                 if field in columns and column.value_type != columns[field].value_type:
-                    wider.append(replace(column.field, name=columns[field].name))
+                    nullable = column.nullable and not self._db.editor.row_key  # a primary key refuses NULL
+                    wider.append(replace(column.field, name=columns[field].name, nullable=nullable))
         can_widen = all(widen_type(columns[self._db.fold_case(new.name)].value_type, new.type) for new in wider)
         has_same_key = can_widen and set(columns) == {*wanted, extra}
+
+        # A server that demands primary keys refuses to change a key table that has only a unique index.
+        if wider and has_same_key and self._db.editor.row_key and table and not (table.key or table.hidden_key):
+            add_key = f"ALTER TABLE {self.quote_table(name)} ADD PRIMARY KEY ({self._db.quote_columns(key)})"
+            table = await self._try_primary_key(name, add_key)
 
         if self.scope:  # other scopes have their keys there too, so it is never dropped
             if wider and not (await self.is_table_current(keyed_table) and await self.change_table(name, table, wider)):
@@ -456,11 +507,20 @@ class SchemaManager:
         raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
     def build_create_table(
-        self, name: str, columns: Sequence[Field], key: Sequence[str], *, if_missing: bool = True
+        self,
+        name: str,
+        columns: Sequence[Field],
+        key: Sequence[str],
+        *,
+        if_missing: bool = True,
+        has_row_key: bool = False,
     ) -> str:
+        """Build CREATE TABLE. `has_row_key`: the table gets `DatabaseEditor.row_key`, because `key` is empty."""
         parts = list(map(self._db.editor.format_column, columns))
         if key:
             parts.append(f"PRIMARY KEY ({self._db.quote_columns(key)})")
+        if has_row_key:
+            parts.append(self._db.editor.row_key)
         create = "CREATE TABLE IF NOT EXISTS" if if_missing else "CREATE TABLE"
         return f"{create} {self.quote_table(name)} ({', '.join(parts)}){self._db.table_options}"
 

@@ -769,7 +769,7 @@ class SqlSink(
 
     async def execute_sql(self, script: str, seconds: float, time_zone: str = "") -> None:
         context = msgspec.structs.replace(self.context, options=msgspec.structs.replace(self.options, timeout=seconds))
-        async with await connect_database(context, target=self.options.table, pooled=False) as db:
+        async with await connect_database(context, target=self.options.table, pooled=False, runs_script=True) as db:
             await db.reader.use_time_zone(time_zone or db.server_zone)
             if not await db.execute_script(script):
                 raise Permanent("it left a transaction open, which was rolled back; add COMMIT", code="query")

@@ -119,8 +119,8 @@ class MirrorWriter(ChangeWriter):
         db = self.db
         name = self.get_table(writes[0].name)
         described = await self.schemas.describe_table(name)
-        # Invisible columns would lose their values, and a SELECT would also copy the rows of child tables.
-        if described is None or described.has_hidden_columns or described.inherited:
+        # A hidden key would lose its values, and a SELECT would also copy the rows of child tables.
+        if described is None or described.hidden_key or described.inherited:
             return
         if await self.schemas.find_foreign_keys(name, incoming=True):
             return
@@ -141,7 +141,7 @@ class MirrorWriter(ChangeWriter):
             key_names = db.quote_columns([column.name for column in key])
             async with self._stage_values(table, columns, rows) as staged:
                 selected = f"({key_names}) IN (SELECT {', '.join(staged[: len(key)])} FROM {STAGED_VALUES})"
-                await db.execute(f"INSERT INTO {_TAKEN_ROWS} SELECT {listed} FROM {table} WHERE {selected}")
+                await db.execute(f"INSERT INTO {_TAKEN_ROWS} ({listed}) SELECT {listed} FROM {table} WHERE {selected}")
                 await db.writer.delete_where({table: SqlCondition(selected)})
                 staged_columns = list(zip(columns, staged, strict=True))
                 assigned = {column.quoted: value for column, value in staged_columns[len(key) :]}
