@@ -37,8 +37,12 @@ async def copy_page(
         elif len(rows) < MIN_READ_BYTES < size:
             await asyncio.sleep(READ_PAUSE)
 
+    # Unlike a SELECT, COPY keeps the snapshot from before its wait for locks. A table that was rewritten or truncated
+    # and refilled meanwhile would look empty. So a statement without rows takes the locks first.
+    query = _interpolate_values(statement, values)
+    script = f"SELECT FROM ({query}) AS page LIMIT 0; COPY ({query}) TO STDOUT"
     try:
-        await connection.copy_from_query(_interpolate_values(statement, values), output=append_rows, format="text")
+        await connection._copy_out(script, append_rows, None)  # noqa: SLF001 -- the public method sends one statement
     except asyncpg.PostgresError:
         if size < max_bytes:  # otherwise it is the cancellation, or concerns a row of a later page
             raise
