@@ -145,6 +145,16 @@ def _unescape_control_char(escape: bytes) -> bytes:
     return msgspec.json.decode(b'"%b"' % escape, type=str).encode() if _CONTROL.match(escape) else escape
 
 
+def adapt_options(options: Mapping[str, str], *, has_standard_strings: bool) -> Mapping[str, str]:
+    """Return the options of a COPY for the driver, which quotes them as if `standard_conforming_strings` were on.
+
+    That setting stays as it is, because it also decides what the code of the user's triggers means.
+    """
+    if has_standard_strings:
+        return options
+    return {name: value.replace("\\", "\\\\") for name, value in options.items()}
+
+
 def encode_lines(rows: ExtendedLines) -> Iterator[CopyPart]:
     """Yield the lines that another server has written, about `COPY_BYTES` at a time."""
     end = "".join(f"\t{escape_text(str(value))}" for value in rows.constants).encode() + b"\n"

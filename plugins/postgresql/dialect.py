@@ -37,8 +37,12 @@ from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIn
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
 from plugins.postgresql.session import (
+    IMPLICIT_READ_COMMITTED,
     PRIMARY_HINT,
+    READ_COMMITTED,
     ServerSession,
+    choose_lifted_timeouts,
+    format_durable_commit,
     format_settings,
     format_zone,
     parse_zone,
@@ -121,7 +125,16 @@ _OUTPUT_SETTINGS = {
 """How the server must write values."""
 _INPUT_SETTINGS = {"array_nulls": "on", "xmloption": "content"}
 """How the server must read values. Otherwise NULL in an array could become a text, and an XML fragment be refused."""
-_REPLICATION_SETTINGS = {**_OUTPUT_SETTINGS, "replication": "database", "application_name": APPLICATION_NAME}
+_ISOLATION_SETTINGS = {"default_transaction_isolation": "read committed"}
+"""For the statements outside of transactions; see `READ_COMMITTED`."""
+_REPLICATION_SETTINGS = {
+    **_OUTPUT_SETTINGS,
+    **_ISOLATION_SETTINGS,
+    "replication": "database",
+    "application_name": APPLICATION_NAME,
+    "lock_timeout": "0",  # a new slot waits for all open transactions
+    "idle_in_transaction_session_timeout": "0",  # the snapshot that it exports is an idle transaction
+}
 
 
 def _format_utc_timestamp(text: str) -> str:
@@ -264,13 +277,21 @@ class Postgresql(ServerDatabase):
         announced = self.connection.get_settings()
         self.server_zone = parse_zone(getattr(announced, "TimeZone", UTC))
         self.name_encoding = _find_codec(getattr(announced, "server_encoding", "UTF8"))
-        self._check_version(self.name, getattr(announced, "server_version", ""), OLDEST_TESTED)
+        version = getattr(announced, "server_version", "")
+        self._check_version(self.name, version, OLDEST_TESTED)
+
+        self._session.lifted_timeouts = choose_lifted_timeouts(version)
+        if settings.replication and self._session.lifted_timeouts:  # at the login, the version is not known yet
+            async with self.guard_call():
+                calls = format_settings(self._session.lifted_timeouts, is_local=False)
+                await self.connection.execute(f"SELECT {calls}")
         return self
 
     async def is_standby(self) -> bool:
         """Ask with the simple protocol, because a replication connection has no other. It returns only a row count."""
         async with self.guard_call():
-            return bool(await self.connection.execute("SELECT WHERE pg_is_in_recovery()") == "SELECT 1")
+            status = await self.connection.execute(f"{IMPLICIT_READ_COMMITTED}; SELECT WHERE pg_is_in_recovery()")
+        return bool(status == "SELECT 1")
 
     async def execute(self, statement: str, *values: Any) -> None:
         if self.queue.is_collecting and not values:
@@ -403,26 +424,27 @@ class Postgresql(ServerDatabase):
         yield fetch
 
     async def begin_transaction(self, *, read_only: bool) -> None:
+        await self._borrow_connection()  # the settings depend on its server
         calls = [format_settings(self._choose_variables(), is_local=True)]
         if self._lock_key:
             calls.append(f"pg_try_advisory_xact_lock_shared({self._lock_key})")
         settings = f"SELECT {', '.join(calls)}"
         if read_only:
-            await self._begin_reading(f"BEGIN READ ONLY; {settings}")
+            await self._begin_reading(f"BEGIN READ ONLY, {READ_COMMITTED}; {settings}")
             return
 
-        await self._borrow_connection()
         self._began_read_only = False
         self._in_transaction = True
-        # A writer that has waited for a lock must see what its holder has stored, whatever the server's default is.
-        await self.queue.add("BEGIN ISOLATION LEVEL READ COMMITTED")
-        await self.queue.add(settings)
+        await self.queue.add(f"BEGIN {READ_COMMITTED}")
+        await self.queue.add(f"{settings}, {format_durable_commit(is_local=True)}")
 
     def _choose_variables(self, lock_wait: float = 0) -> dict[str, object]:
         """Return the settings that statements need; see `session`. `lock_wait`: by default the present one."""
         return {
             **_OUTPUT_SETTINGS,
             **_INPUT_SETTINGS,
+            **_ISOLATION_SETTINGS,
+            **self._session.lifted_timeouts,
             "TimeZone": format_zone(self.time_zone),
             "statement_timeout": math.ceil(self._settings.timeout * 1000),
             "lock_timeout": math.ceil((lock_wait or self._lock_wait) * 1000),
@@ -1066,14 +1088,27 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
         )
 
     async def delete_where(self, rows: Mapping[str, SqlCondition]) -> None:
-        """Delete with ONLY, or the tables that inherit from these would lose their rows too."""
+        """Delete with ONLY, or the tables that inherit from these would lose their rows too.
+
+        Raises Permanent if row-level security keeps a row. The server skips such a row without an error.
+        """
         only = {}
+        secured = {}
         for table, where in rows.items():
-            [[ordinary]] = await self._db.fetch_rows(
-                f"SELECT relkind = 'r' FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass", table
-            )
-            only[f"ONLY {table}" if ordinary else table] = where
+            [[is_ordinary, has_row_security]] = await self._db.fetch_rows(_DELETE_RULES, table)
+            target = f"ONLY {table}" if is_ordinary else table
+            only[target] = where
+            if has_row_security:
+                secured[table] = SqlCondition(f"SELECT 1 FROM {target} WHERE {where.text} LIMIT 1", where.values)
         await super().delete_where(only)
+
+        for table, kept in secured.items():
+            if await self._db.fetch_rows(kept.text, *kept.values):
+                raise Permanent(
+                    f"{self._db.label}: row-level security keeps the user from deleting rows of table {table}",
+                    code="permission",
+                    remedy="create a policy FOR DELETE that covers them, or give the user BYPASSRLS",
+                )
 
     async def advance_sequence(self, table: str, sequence: TableSequence) -> None:
         statement = _ADVANCE_SEQUENCE.format(
@@ -1184,8 +1219,10 @@ class PostgresqlWriter(DatabaseWriter[Postgresql]):
 
         for data, options in parts:
             async with self._db.ensure_transaction():
+                strings = getattr(self._db.connection.get_settings(), "standard_conforming_strings", "on")
+                adapted = postgresql_copy.adapt_options(options, has_standard_strings=strings == "on")
                 await self._db.connection.copy_to_table(
-                    table, schema_name=schema, columns=names, source=memoryview(data), **options
+                    table, schema_name=schema, columns=names, source=memoryview(data), **adapted
                 )
 
         if on_conflict:
@@ -1251,6 +1288,8 @@ _VIEWED_COLUMNS = f"""
 SELECT attname::text FROM pg_depend JOIN pg_attribute ON attrelid = refobjid AND attnum = refobjsubid
 WHERE classid = 'pg_rewrite'::regclass AND refclassid = 'pg_class'::regclass
   AND refobjid = to_regclass({PLACEHOLDER}::text)"""
+_DELETE_RULES = f"""
+SELECT relkind = 'r', row_security_active(oid) FROM pg_class WHERE oid = {PLACEHOLDER}::text::regclass"""
 _TYPE_EXISTS = f"SELECT 1 FROM pg_type WHERE oid = to_regtype({PLACEHOLDER}::text) AND typtype <> 'p'"
 _PRIMARY_KEY_NAME = f"""
 SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::text::regclass AND contype = 'p'"""

@@ -21,7 +21,14 @@ from plugins.sql.database import Row
 
 PRIMARY_HINT = "/*NO LOAD BALANCE*/"
 """Keeps Pgpool-II from sending a statement outside of transactions to a standby."""
+READ_COMMITTED = "ISOLATION LEVEL READ COMMITTED"
+"""A statement that has waited for a lock must see what its holder has stored, whatever the server's default is."""
+IMPLICIT_READ_COMMITTED = f"SET TRANSACTION {READ_COMMITTED}"
+"""Precedes a query in a session that lacks our settings. A standby refuses each serializable query."""
 MAX_PREPARED_STATEMENTS = 100
+_LIFTED_TIMEOUTS = {"idle_session_timeout": 14, "transaction_timeout": 17}
+"""The timeouts that we turn off, each with the first version that has it. A source idles while its sinks work, and a
+snapshot lasts as long as its run."""
 _POSIX_OFFSET = re.compile(r"(?:<[^>]*>|[A-Za-z]*)([+-]?)(\d\d?)(?::(\d\d))?")
 """A zone with a fixed offset, such as `<+08>-08` or `UTC-8`. It counts the hours west of Greenwich."""
 _ZONE_NAME = re.compile(r"[\w/+\-:<>,.]+", re.ASCII)
@@ -35,6 +42,8 @@ class ServerSession:
     """What is known of the server's side of one connection. It moves through the pool with that connection."""
 
     is_configured: bool = False
+    lifted_timeouts: Variables = dataclasses.field(default_factory=dict)
+    """The result of `choose_lifted_timeouts` for the server."""
     variables: Variables | None = None
     """The settings that apply outside of transactions. None behind a pooler, and before `configure`."""
     _prepared: dict[str, Any] = dataclasses.field(default_factory=dict)
@@ -42,7 +51,8 @@ class ServerSession:
     async def configure(self, connection: Any, variables: Variables) -> None:
         """Apply the settings to the session, unless a pooler shares it with other clients."""
         is_own_process = f"pg_backend_pid() = {connection.get_server_pid():d}"
-        status = await connection.execute(f"SELECT {format_settings(variables, is_local=False)} WHERE {is_own_process}")
+        calls = f"{format_settings(variables, is_local=False)}, {format_durable_commit(is_local=False)}"
+        status = await connection.execute(f"{IMPLICIT_READ_COMMITTED}; SELECT {calls} WHERE {is_own_process}")
         self.is_configured = True
         if status == "SELECT 1":
             self.variables = variables
@@ -62,6 +72,22 @@ class ServerSession:
 def format_settings(variables: Variables, *, is_local: bool) -> str:
     """Build the calls that apply the settings, for a SELECT. `is_local`: only until the transaction ends."""
     return ", ".join(f"set_config('{name}', '{value}', {is_local})" for name, value in variables.items())
+
+
+def format_durable_commit(*, is_local: bool) -> str:
+    """Build the call that makes a commit wait for the disk, for a SELECT. A stricter setting stays.
+
+    After a commit, a source may acknowledge its messages or release its log. A crash must not undo it then.
+    """
+    call = format_settings({"synchronous_commit": "local"}, is_local=is_local)
+    return f"CASE current_setting('synchronous_commit') WHEN 'off' THEN {call} END"
+
+
+def choose_lifted_timeouts(version: str) -> Variables:
+    """Return the settings that turn off the timeouts which a server with this `server_version` has."""
+    match = re.match(r"\d+", version)
+    major = int(match[0]) if match else 0
+    return {name: 0 for name, first in _LIFTED_TIMEOUTS.items() if major >= first}
 
 
 def parse_zone(setting: str) -> str:
