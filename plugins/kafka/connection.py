@@ -138,6 +138,11 @@ class KafkaConnection:
         await self._check_brokers()
         return self._create_client(Producer, settings)
 
+    def get_number(self, setting: str, default: int) -> int:
+        """Return a numeric setting of the driver that the URL may override."""
+        value = self._options.parse_settings().get(setting, "")
+        return int(value) if value.isdecimal() else default
+
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a blocking call of a client in a thread. It must have a timeout, because `close` waits for it."""
         running = asyncio.get_running_loop().run_in_executor(None, function, *arguments)

@@ -80,6 +80,10 @@ class KafkaOptions(PluginOptions, kw_only=True):
         """The SASL user; "" if the client does not sign in."""
         return unquote(urlsplit(self.url).netloc.rpartition("@")[0])
 
+    def parse_settings(self) -> dict[str, str]:
+        """Return the settings of the driver in `url`, by their names in lower case."""
+        return {name.lower(): value for name, value in parse_qsl(urlsplit(self.url).query)}
+
     def list_brokers(self) -> list[tuple[str, int]]:
         """List the host and the port of each broker in `url`."""
         parts = urlsplit(self.url)
@@ -113,7 +117,7 @@ def build_client_config(options: KafkaOptions, tls: TlsFiles | None, defaults: d
         config |= _build_tls_config(tls or TlsFiles())
     elif tls is not None:
         raise build_plain_scheme_error("kafka")
-    for name, value in [*defaults.items(), *((name.lower(), value) for name, value in parse_qsl(parts.query))]:
+    for name, value in (defaults | options.parse_settings()).items():
         config[name] = value.upper() if name == "sasl.mechanism" else value
     return config
 

@@ -15,7 +15,7 @@ is read a second time, with isolation, up to its last occurrence. No reader can 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -120,13 +120,20 @@ class StateTopic:
                 code="unusable",
                 remedy="set cleanup.policy=compact for it, or choose another state_topic",
             )
+        # Without the right to read the policy, only its effect shows it. Compaction leaves the first offset at 0.
+        if not policy and await self._find_offset("first") > 0:
+            raise Permanent(
+                f"the topic {self.name} has lost its oldest records, so the checkpoints in it may expire",
+                code="unusable",
+                remedy="set cleanup.policy=compact for it, and add an ACL that allows DescribeConfigs on it",
+            )
         self._is_checked = True
 
     async def refresh(self) -> None:
         """Read the records that were added since the last call. A missing topic counts as empty."""
         if not await self._check_existence():
             return
-        end = await self._find_end()
+        end = await self._find_offset("end")
         if end > self._read_to:
             await self._read_range("read_uncommitted", self._read_to, end, self._note_record)
             self._read_to = end
@@ -190,11 +197,11 @@ class StateTopic:
         self._exists = self._exists or bool(await count_partitions(self._kafka, self.name))
         return self._exists
 
-    async def _find_end(self) -> int:
+    async def _find_offset(self, which: Literal["first", "end"]) -> int:
         deadline = time.monotonic() + RESPONSE_TIMEOUT
         while True:
             try:
-                return (await self._kafka.list_offsets(self.name, [0], "end"))[0]
+                return (await self._kafka.list_offsets(self.name, [0], which))[0]
             except CollectError as error:
                 if get_error_name(error) not in _LEADER_ERRORS or time.monotonic() > deadline:
                     raise

@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 MAX_BATCH_BYTES = 1_000_000
-"""The size of the batches in which the producer sends messages, unless a topic has a lower limit."""
+"""The size of the batches in which the producer sends messages, unless the URL sets it or a topic has a lower limit."""
+TRANSACTION_LOG_REPLICAS = 3
+"""Kafka's default of `transaction.state.log.replication.factor`."""
 CALL_SECONDS = 1.0
 """How long one call of the driver may block. A call that has timed out is resumed."""
 ABORT_SECONDS = 5.0
@@ -168,7 +170,33 @@ class TransactionalWriter:
         if self._producer is None:
             own = {"transactional.id": self._transactional_id}
             self._producer = await self._kafka.create_producer(_PRODUCER_CONFIG | own)
-            await self._await_call(self._producer.init_transactions)
+            try:
+                await self._await_call(self._producer.init_transactions)
+            except Retryable as error:
+                raise await self._explain_failed_start(error) from None
+
+    async def _explain_failed_start(self, error: Retryable) -> CollectError:
+        """Name the setting of the brokers that may keep transactions from starting. Otherwise return `error`."""
+        server = self._kafka.server
+        if get_error_name(error) == "INVALID_TRANSACTION_TIMEOUT":
+            return Permanent(
+                f"{server} does not allow transactions of {TRANSACTION_TIMEOUT:g} s",
+                code="server",
+                remedy=f"raise transaction.max.timeout.ms of the brokers to {TRANSACTION_TIMEOUT * 1000:.0f} or more",
+            )
+        if error.code != "unreachable":
+            return error
+
+        # A small cluster answers, but cannot create its transaction log. A large one may have brokers that are down.
+        [cluster] = await self._kafka.ask(lambda admin: [admin.describe_cluster(request_timeout=RESPONSE_TIMEOUT)])
+        if len(cluster.nodes) >= TRANSACTION_LOG_REPLICAS:
+            return error
+        return Retryable(
+            f"{server} answers, but starts no transaction",
+            code="unreachable",
+            remedy="start the brokers that are down, or set transaction.state.log.replication.factor and "
+            f"transaction.state.log.min.isr to the number of brokers, which is {len(cluster.nodes)}",
+        )
 
     async def _produce(self, queue: "Callable[[Producer], object]") -> None:
         """Let `queue` add messages to the transaction, in a thread, and wait for their delivery."""
@@ -191,10 +219,11 @@ class TransactionalWriter:
     ) -> None:
         """Hand messages to the driver. `partitions`: their number, for each topic that gets a truncation."""
         produce = producer.produce
+        batch_bytes = self._kafka.get_number("batch.size", MAX_BATCH_BYTES)
         queued = Counter[str]()
         for messages in batches:
             topic, keys, values, headers, to_all_partitions, _ = messages
-            is_small = limits[topic] < MAX_BATCH_BYTES
+            is_small = limits[topic] < batch_bytes
             if not (is_small or headers or to_all_partitions or None in keys):  # the common case, which is faster
                 for key, value in zip(keys, values, strict=True):
                     produce(topic, value, key)
@@ -255,6 +284,13 @@ class TransactionalWriter:
             self._require_position(before)
             return Retryable(
                 "another node has taken over this shard, or its transaction has timed out", code="conflict"
+            )
+        if name == "INVALID_TIMESTAMP":
+            return Retryable(
+                f"{self._kafka.server} refuses the time of a message",
+                code="server",
+                remedy="correct the clock of this host, or raise message.timestamp.after.max.ms or "
+                "message.timestamp.before.max.ms of the topic",
             )
         if name in _REFUSALS:
             return MessagesRefused(error.message, _REFUSALS[name])

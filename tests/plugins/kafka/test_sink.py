@@ -1,9 +1,7 @@
 """The sink on Apache's broker: transactions, fencing, partitions and the limits of topics."""
 
 import asyncio
-import contextlib
 import uuid
-from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -25,17 +23,19 @@ from collect_node.plugin import (
     Retryable,
     RunSummary,
     Schema,
-    SinkContext,
     TableError,
     WriterFenced,
 )
-from collect_node.plugin.testing import SinkTarget, check_sink, make_context
+from collect_node.plugin.testing import SinkTarget, check_sink
 from plugins.kafka import sink as sink_module
 from plugins.kafka.sink import KafkaSink, KafkaSinkOptions
 from plugins.kafka.state import StoredPosition
 from plugins.kafka.topics import TopicRules
 from tests.plugins.kafka.consumers import decode_values, read_messages, wait_for_messages
+from tests.plugins.kafka.destinations import Destination, commit_ids, destination
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic, build_config
+
+__all__ = ["destination"]
 
 JAVA_HASHES = {
     "21": -973932308,
@@ -46,42 +46,6 @@ JAVA_HASHES = {
     "abc": 479470107,
 }
 """The murmur2 vectors of `UtilsTest` in Apache Kafka."""
-
-
-class Destination:
-    """A topic that does not exist yet, and the sinks that write to it."""
-
-    def __init__(self, broker: str, sinks: contextlib.AsyncExitStack) -> None:
-        self.broker = broker
-        self.topic = f"t{uuid.uuid4().hex[:12]}"
-        self.warnings: list[str] = []
-        self._sinks = sinks
-
-    async def create_sink(self, **options: Any) -> KafkaSink:
-        sink = KafkaSink()
-        context = make_context(KafkaSinkOptions(url=self.broker, **{"topic": self.topic, **options}))
-        await sink.initialize(replace(context, warn=self.warnings.append))
-        self._sinks.push_async_callback(sink.shutdown)
-        return sink
-
-    async def open_sink(self, options: dict[str, Any] | None = None, **shard: Any) -> tuple[KafkaSink, Any]:
-        sink = await self.create_sink(**options or {})
-        checkpoint = await sink.open(SinkContext(**{"task": self.topic, "run": "r01", "shard": "0", **shard}))
-        return sink, checkpoint.position
-
-    def read_ids(self, count: int) -> list[Any]:
-        return [value["id"] for value in decode_values(wait_for_messages(self.broker, self.topic, count))]
-
-
-@pytest.fixture
-async def destination(kafka: str) -> AsyncIterator[Destination]:
-    async with contextlib.AsyncExitStack() as sinks:
-        yield Destination(kafka, sinks)
-
-
-async def commit_ids(sink: KafkaSink, start: int | None, end: int, ids: Sequence[Any] = ()) -> None:
-    await sink.write(Batch("", [{"id": number} for number in ids or range(start or 0, end)], start, end))
-    await sink.commit(start, Checkpoint(end))
 
 
 def read_settled_values(broker: str, topic: str) -> list[Record]:
