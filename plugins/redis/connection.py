@@ -15,6 +15,7 @@ from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.options import Secret, about, check_driver_url
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
+from plugins.redis.client import create_client, explain_cluster_error
 from plugins.redis.system import SYSTEM
 from plugins.shared.network.net import Route, explain_certificate_error, get_route, resolve_host
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
@@ -54,31 +55,35 @@ class RedisConnection:
     """The connection of one plugin. It opens on first use, and stays open until `close`.
 
     `async with` gives the driver's client, and raises the driver's errors as CollectErrors.
+
+    Attributes:
+        server: The host and the port, for messages.
+        connects: How often the driver has connected. It reconnects silently if the server has closed the socket.
+
     """
 
     def __init__(self, context: PluginContext) -> None:
         self._options: RedisOptions = context.options
         self._network = context.network
         self._redis: Redis | None = None
+        self.server = _split_login(self._options.url)[1]
+        self.connects = 0
 
     async def __aenter__(self) -> Client:
         if self._redis is None:
-            from redis.asyncio import Redis
-
             parts = urlsplit(self._options.url)
             host = parts.hostname or ""
             route = get_route(self._network)
             address = host if route.tunnel else await resolve_host(self._network, host, parts.port or DEFAULT_PORT)
-            self._redis = Redis.from_url(
+            self._redis = create_client(
                 self._options.url,
                 password=self._options.password,
-                client_name="collect-node",
                 socket_connect_timeout=SOCKET_TIMEOUT,
                 socket_timeout=SOCKET_TIMEOUT,
                 socket_keepalive=True,
             )
             pool = self._redis.connection_pool
-            pool.connection_class = _route_connections(address, route, pool.connection_class)
+            pool.connection_class = _route_connections(address, route, pool.connection_class, self._count_connect)
         return self._redis
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
@@ -95,8 +100,11 @@ class RedisConnection:
         if redis is not None:
             await redis.aclose()
 
+    def _count_connect(self) -> None:
+        self.connects += 1
 
-def _route_connections(address: str, route: Route, connection_class: Any) -> Any:
+
+def _route_connections(address: str, route: Route, connection_class: Any, on_connect: Callable[[], None]) -> Any:
     """Derive a class of connections that go to this address, or through the tunnel. TLS still checks the name."""
 
     class RoutedConnection(connection_class):  # type: ignore[misc]  # the driver has no options for this
@@ -112,6 +120,7 @@ def _route_connections(address: str, route: Route, connection_class: Any) -> Any
                 arguments |= {"host": None, "port": None, "sock": await route.tunnel.open_socket(self.host, self.port)}
             self._routed_arguments = arguments
             await super()._connect()
+            on_connect()
 
         def _connection_arguments(self) -> dict[str, Any]:
             return self._routed_arguments
@@ -157,12 +166,33 @@ class RedisBaseSource(Source[OptionsT]):
         await self._connection.close()
 
 
+def is_temporary_error(error: Exception) -> bool:
+    """Check whether the server has refused a command because of a state that passes."""
+    from redis import exceptions as errors
+
+    if isinstance(error, errors.OutOfMemoryError | errors.ClusterDownError | errors.TryAgainError):
+        return True
+    return isinstance(error, errors.ResponseError) and bool(_UNAVAILABLE.search(str(error)))
+
+
+def _split_login(url: str) -> tuple[str, str]:
+    """Return the user and the server of a URL."""
+    user, _, server = url.partition("://")[2].partition("/")[0].rpartition("@")
+    return user, server
+
+
 def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
     from redis import exceptions as errors
 
-    user, _, server = options.url.partition("://")[2].partition("/")[0].rpartition("@")
+    user, server = _split_login(options.url)
     if (untrusted := explain_certificate_error(server, error)) is not None:
         return untrusted
+    if refusal := explain_cluster_error(error):
+        return Permanent(
+            f"{server}: {refusal}; use a server without cluster mode. For a list or a stream, you may instead give its "
+            "key a hash tag, as in {orders}, and connect to the master of that key",
+            code="refused",
+        )
     match error:
         case errors.AuthenticationError():
             return Permanent(
@@ -186,9 +216,9 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
             )
         case errors.ReadOnlyError():
             return Retryable(f"{server}: {error} Connect to its primary", code=READ_ONLY)
-        case errors.OutOfMemoryError() | errors.ClusterDownError() | errors.TryAgainError():
-            return Retryable(f"{server}: {error}", code="busy")
-        case errors.ResponseError() if _UNAVAILABLE.search(str(error)):
+        case errors.OutOfMemoryError():
+            return Retryable(f"{server} is full: {error} Free memory there, or raise its maxmemory", code="busy")
+        case _ if is_temporary_error(error):
             return Retryable(f"{server}: {error}", code="busy")
     return Permanent(f"{server}: {error}", code="refused")
 

@@ -19,17 +19,30 @@ from plugins.shared.records.messages import CONNECTED, MessageFormat, decode_mes
 
 MOVE_BATCH_SIZE = 1000
 """Elements that are moved together."""
+POLL_INTERVAL = 1
+"""Seconds to wait for an element before checking again."""
 _MOVE_SCRIPT = """
-local found = redis.call(ARGV[1], KEYS[1], ARGV[2])
-if not found then return false end
-redis.call('RPUSH', KEYS[2], unpack(found))
-local ends = {0}
-for index, element in ipairs(found) do ends[index + 1] = ends[index] + #element end
+local from, to, readers = unpack(KEYS)
+local from_side, to_side, count, reader = unpack(ARGV)
+redis.call('SREM', readers, '')
+redis.call('SADD', readers, reader)
+local found, ends = {}, {0}
+for index = 1, tonumber(count) do
+    local element = redis.call('LMOVE', from, to, from_side, to_side)
+    if not element then break end
+    found[index] = element
+    ends[index + 1] = ends[index] + #element
+end
 return {table.concat(found), table.concat(ends, ' ')}
 """
-"""Moves elements from one list to another, and returns them concatenated, with the offsets between them.
+"""Registers a reader, moves elements between two lists, and returns them concatenated, with the offsets between them.
 
 The driver takes longer for each part of a reply than the node takes to read a record.
+
+A full server refuses SADD and LMOVE, unless the script has already run a write that needs no memory. The SREM, which
+removes nothing, is that write. So a full server can be drained.
+
+Do not pop and then push: a script has no rollback, so a refused push would lose the elements.
 """
 
 
@@ -72,7 +85,7 @@ class RedisList(RedisBaseSource[RedisListOptions]):
         start_count = int(str(context.resume or 0).partition(".")[0])
         cancellation = CancellationWatch()
         async with self._connection as redis:
-            await self._register_reader(redis, context.request.task)
+            await self._recover_elements(redis, context.request.task)
             if position is None and options.idle_timeout == "never":
                 # Store a first checkpoint at once, because only a continuous task that has one outlasts an outage.
                 position = CONNECTED
@@ -119,35 +132,40 @@ class RedisList(RedisBaseSource[RedisListOptions]):
     def _get_processing_key(self, reader: str) -> str:
         return f"{self._readers}:{reader}"
 
-    async def _register_reader(self, redis: Client, task: str) -> None:
-        """Register this reader, and requeue what earlier ones have left."""
+    async def _recover_elements(self, redis: Client, task: str) -> None:
+        """Requeue what earlier readers have left."""
         self._readers = f"{self.options.key}:taken:{task}"
         readers: Any = await redis.smembers(self._readers)
         for reader in readers:
             await self._requeue_elements(redis, decode_value(reader))
-        await redis.sadd(self._readers, self._reader)
 
     async def _requeue_elements(self, redis: Client, reader: str) -> None:
         """Return the elements to the end from which they came, in their order."""
         taken = self._get_processing_key(reader)
         side = self.options.side.upper()
-        while left := await redis.llen(taken):
-            async with redis.pipeline() as pipeline:
-                for _ in range(min(left, MOVE_BATCH_SIZE)):
-                    pipeline.lmove(taken, self.options.key, "RIGHT", side)
-                await pipeline.execute()
+        while await redis.llen(taken):
+            await redis.register_script(_MOVE_SCRIPT)(
+                [taken, self.options.key, self._readers], ["RIGHT", side, MOVE_BATCH_SIZE, reader]
+            )
         await redis.srem(self._readers, reader)
 
     async def _take_elements(self, redis: Client, max_records: int) -> list[bytes]:
         """Return the next elements, or an empty list if none arrived within a second."""
+        from redis.exceptions import OutOfMemoryError
+
         key = self.options.key
         taken = self._get_processing_key(self._reader)
         side = self.options.side.upper()
         moved: Any = await redis.register_script(_MOVE_SCRIPT)(
-            [key, taken], [f"{side[0]}POP", min(max_records, MOVE_BATCH_SIZE)]
+            [key, taken, self._readers], [side, "RIGHT", min(max_records, MOVE_BATCH_SIZE), self._reader]
         )
-        if not moved:
-            first: Any = await redis.blmove(key, taken, 1, side, "RIGHT")
-            return [] if first is None else [first]
         joined, ends = moved
-        return [joined[start:end] for start, end in itertools.pairwise(map(int, ends.split()))]
+        if elements := [joined[start:end] for start, end in itertools.pairwise(map(int, ends.split()))]:
+            return elements
+
+        try:
+            first: Any = await redis.blmove(key, taken, POLL_INTERVAL, side, "RIGHT")
+        except OutOfMemoryError:  # the list is drained, but other keys still fill the server
+            await asyncio.sleep(POLL_INTERVAL)
+            return []
+        return [] if first is None else [first]

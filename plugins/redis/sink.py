@@ -3,13 +3,21 @@
 A commit goes batch by batch. Each batch is one transaction with its position, so it is stored exactly once. The
 position of a shard is the hash `_collect:TASK:RUN:SHARD:TARGET`. It expires after a long time without use.
 
+Redis discards a transaction if it refuses a command at once, as a full or read-only server or an ACL does. But it has
+no rollback: if a command fails while it runs, as on a key of another type, the others take effect. So the types of the
+keys are checked first. If a write still fails, the position is set back, and its hash lists digests of the writes that
+have succeeded. The retry leaves these out.
+
 Two small keys per task never expire: `_collect:TASK:identity:TARGET` identifies the task, and
 `_collect:TASK:published:TARGET` names its last run. They reveal a server that was flushed, restored or failed over. The
 records themselves are not checked, because consumers and expiry remove them.
 """
 
+import contextlib
+import hashlib
 import itertools
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Annotated, Any
@@ -40,7 +48,15 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from plugins.redis.connection import Client, RedisConnection, RedisOptions, decode_fields, decode_value, encode_fields
+from plugins.redis.connection import (
+    Client,
+    RedisConnection,
+    RedisOptions,
+    decode_fields,
+    decode_value,
+    encode_fields,
+)
+from plugins.redis.scans import scan_keys
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.messages import PLACEHOLDER, fill_key_template
 from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
@@ -171,8 +187,8 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         if self.options.hash is None:
             bookmarks = decode_bookmarks(history.bookmarks).values()
             return SinkContent(history=history, has_records=any(bookmark.after is not None for bookmark in bookmarks))
-        async with self._connection as redis:
-            async for key in redis.scan_iter(_build_key_pattern(self._template), count=1000):
+        async with contextlib.aclosing(scan_keys(self._connection, _build_key_pattern(self._template))) as keys:
+            async for key in keys:
                 if not key.startswith(b"_collect:"):
                     return SinkContent(history=history, has_records=True)
         return SinkContent(history=history)
@@ -202,8 +218,9 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         if self.options.hash is None:
             raise Permanent("it cannot delete from a list or a stream; ask its consumers", code="plugin")
         erased_keys = set()
-        async with self._connection as redis:
-            async for key in redis.scan_iter(_build_key_pattern(template), count=1000, _type="hash"):
+        keys = scan_keys(self._connection, _build_key_pattern(template), kind="hash")
+        async with self._connection as redis, contextlib.aclosing(keys):
+            async for key in keys:
                 if key.startswith(b"_collect:"):
                     continue
                 value: Any = await redis.hget(key, erasure.field)
@@ -216,8 +233,9 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         pattern = f"_collect:{erasure.task}:*"
-        async with self._connection as redis:
-            async for key in redis.scan_iter(pattern, count=1000, _type="hash"):
+        keys = scan_keys(self._connection, pattern, kind="hash")
+        async with self._connection as redis, contextlib.aclosing(keys):
+            async for key in keys:
                 stored = await redis.hmget(key, "position", "high")
                 if erasure.occurs_in_checkpoint(*(msgspec.json.decode(text or b"null") for text in stored)):
                     return [f"the Redis keys {pattern}"]
@@ -246,27 +264,90 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
 
         async with redis.pipeline() as pipeline:
             await pipeline.watch(self._checkpoint_key)
-            stored: Any = await pipeline.hget(self._checkpoint_key, "position") or b"null"
+            previous = await self._check_keys(pipeline, step.writes)
+            stored = previous.get(b"position", b"null")
             if stored != encode_position(expected).encode():
                 raise PositionMoved(msgspec.json.decode(stored))
 
             pipeline.multi()  # type: ignore[no-untyped-call]  # the driver lacks the type
-            self._queue_writes(pipeline, step.writes)
+            writes, digests = _skip_stored_writes(step.writes, previous.get(b"stored", b"").split())
+            commands = self._queue_writes(pipeline, writes)
             total = self._records + len(step.writes)
             checkpoint: dict[Any, Any] = {
                 "position": encode_position(step.end),
                 "records": total,
                 "high": encode_position(max_cursor),
+                "stored": b" ".join(digests),
             }
             pipeline.hset(self._checkpoint_key, mapping=checkpoint)
             self._queue_expiry(pipeline)
 
             try:
-                await pipeline.execute()
+                replies = await pipeline.execute(raise_on_error=False)
             except WatchError:
                 moved: Any = await redis.hget(self._checkpoint_key, "position")
                 raise PositionMoved(msgspec.json.decode(moved or b"null")) from None
+
+        refusal = next((reply for reply in replies if isinstance(reply, Exception)), None)
+        if refusal is not None:
+            outcomes = zip(commands, replies, strict=False)  # the replies for the checkpoint follow
+            succeeded = [write for carried, reply in outcomes if not isinstance(reply, Exception) for write in carried]
+            await self._restore_checkpoint(redis, previous, succeeded, refusal)
+            raise refusal
         self._records = total
+
+    async def _check_keys(self, pipeline: "Pipeline", writes: list[Any]) -> dict[bytes, bytes]:
+        """Check the types of the keys to write, and return the stored checkpoint. A hash replaces a key of any type.
+
+        Raises:
+            Permanent: The key of a list or a stream has another type.
+
+        """
+        keys = list(dict.fromkeys(map(itemgetter(0), writes))) if self.options.hash is None else []
+        commands = [("HGETALL", self._checkpoint_key), *(("TYPE", key) for key in keys)]
+        checkpoint, *kinds = await _send_together(pipeline, commands)
+        if isinstance(checkpoint, Exception):
+            raise checkpoint
+
+        wanted = "stream" if self.options.list is None else "list"
+        for key, kind in zip(keys, kinds, strict=True):
+            is_known = isinstance(kind, bytes)  # an ACL may forbid TYPE
+            if is_known and kind.decode() not in ("none", wanted):
+                raise Permanent(
+                    f"{self._connection.server}: WRONGTYPE: the key {key!r} holds a {kind.decode()}, not a {wanted}; "
+                    "delete or rename that key, or write to another one",
+                    code="refused",
+                )
+        return dict(zip(checkpoint[::2], checkpoint[1::2], strict=True))
+
+    async def _restore_checkpoint(
+        self, redis: Client, previous: dict[bytes, bytes], succeeded: list[Any], refusal: Exception
+    ) -> None:
+        """Set the checkpoint back after a transaction in which only the writes in `succeeded` took effect.
+
+        Raises:
+            Permanent: The checkpoint stays ahead of the rows, so the run must not be retried.
+
+        """
+        from redis.exceptions import RedisError
+
+        digests = previous.get(b"stored", b"").split() + list(map(_hash_write, succeeded))
+        checkpoint: dict[Any, Any] = {
+            b"position": b"null",
+            b"records": 0,
+            b"high": b"null",
+            **previous,
+            b"stored": b" ".join(digests),
+        }
+        try:
+            await redis.hset(self._checkpoint_key, mapping=checkpoint)
+        except (RedisError, OSError) as error:
+            raise Permanent(
+                f"{self._connection.server} refused a write ({refusal}), and its checkpoint could not be set back "
+                f"({error}). A retry would skip the refused rows",
+                code="refused",
+                remedy=("to copy all rows again, ", self.context.refresh),
+            ) from None
 
     def _queue_expiry(self, pipeline: "Pipeline") -> None:
         """Set when positions expire.
@@ -280,17 +361,62 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
             if self._previous_key:
                 pipeline.expire(self._previous_key, CHECKPOINT_TTL)
 
-    def _queue_writes(self, pipeline: "Pipeline", writes: list[Any]) -> None:
+    def _queue_writes(self, pipeline: "Pipeline", writes: list[Any]) -> list[list[Any]]:
+        """Queue the commands. For each that adds to a list or a stream, return the writes that it carries."""
+        commands = []
         if self.options.list is not None:
             for key, group in itertools.groupby(writes, itemgetter(0)):
-                pipeline.rpush(key, *map(itemgetter(1), group))
+                commands.append(list(group))
+                pipeline.rpush(key, *map(itemgetter(1), commands[-1]))
         elif self.options.stream is not None:
             for key, fields in writes:
+                commands.append([(key, fields)])
                 pipeline.xadd(key, fields, maxlen=self.options.max_length)
         else:
             for key, fields in writes:
                 pipeline.delete(key)
                 pipeline.hset(key, mapping=fields)
+        return commands
+
+
+async def _send_together(pipeline: "Pipeline", commands: Sequence[tuple[str, str]]) -> list[Any]:
+    """Run commands in one round trip between WATCH and MULTI, where the driver would take one for each.
+
+    Returns:
+        For each command its raw reply, or the error with which the server has refused it.
+
+    """
+    from redis.exceptions import ResponseError
+
+    connection: Any = pipeline.connection
+    await connection.send_packed_command(connection.pack_commands(commands))
+    replies = []
+    for _ in commands:
+        try:
+            replies.append(await connection.read_response())
+        except ResponseError as error:
+            replies.append(error)
+    return replies
+
+
+def _hash_write(write: Any) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(write), digest_size=12).hexdigest().encode()
+
+
+def _skip_stored_writes(writes: list[Any], digests: list[bytes]) -> tuple[list[Any], list[bytes]]:
+    """Leave out one write for each digest. Returns the other writes, and the digests that have matched none."""
+    if not digests:
+        return writes, digests
+
+    unmatched = Counter(digests)
+    missing = []
+    for write in writes:
+        digest = _hash_write(write)
+        if unmatched[digest]:
+            unmatched[digest] -= 1
+        else:
+            missing.append(write)
+    return missing, list(unmatched.elements())
 
 
 def _build_key_pattern(template: str) -> str:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from node.config.stores import StoreConfig
 from node.services.cache.entry import read_expiry
+from plugins.redis.client import create_client, explain_cluster_error
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -55,13 +56,12 @@ class RedisLevel:
 
     async def _run_command(self, command: Callable[["Redis"], Awaitable[Any]]) -> Any:
         """Return the response, or None if Redis fails."""
-        from redis.asyncio import Redis
         from redis.exceptions import RedisError
 
         try:
             if self._redis is None:
                 # Do not give the driver a time-out: on Python 3.11 it may then swallow a cancellation.
-                self._redis = Redis.from_url(
+                self._redis = create_client(
                     self._store.url,
                     password=self._store.read_password(),
                     socket_timeout=None,
@@ -70,7 +70,7 @@ class RedisLevel:
             async with asyncio.timeout(COMMAND_TIMEOUT):
                 return await command(self._redis)
         except (RedisError, OSError, ValueError) as error:
-            self.failure = str(error) or f"no answer within {COMMAND_TIMEOUT:g} s"
+            self.failure = explain_cluster_error(error) or str(error) or f"no answer within {COMMAND_TIMEOUT:g} s"
             return None
 
     async def _close(self) -> None:
