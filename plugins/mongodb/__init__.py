@@ -9,6 +9,7 @@
     source       reads a collection by ranges of `_id`
     incremental  fixes the upper bound of an incremental run
     snapshot     reads all collections of a full run at one cluster time
+    secondaries  keeps the reads of a source in order, although members of a replica set lag
     changes      follows the change stream of a database, and loads its collections
     events       turns its events into changes with the values of their time
     server       checks that a server and its collections can be followed
@@ -16,6 +17,7 @@
     group_commit stores the first runs of many small tasks together
     receipts     the state of the tasks of a bulk submit, in one document
     upserts      writes documents by key, and keeps the fields that the task has never written
+    indexes      finds an index of any name that serves, or creates one
     runs         shuts out late runs, and finds the documents that a full run has not seen
     validation   fits records to the validator of the user's collection
     mirror       writes the changes of several tables, as a mirror or a history

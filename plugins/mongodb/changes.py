@@ -25,7 +25,7 @@ from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage
 from plugins.changes.source import ChangeSource
 from plugins.mongodb import server
-from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.connection import Collection, Database, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.events import (
     CHANGE_KINDS,
     KEY,
@@ -39,6 +39,7 @@ from plugins.mongodb.events import (
     to_timestamp,
 )
 from plugins.mongodb.queries import get_comparison_type
+from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points
 from plugins.mongodb.values import (
     RAW_OPTIONS,
@@ -147,8 +148,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         await self.check_connection()
         with translate_mongo_errors(self.options):
             database = await self._mongo.get_database()
-            watched = database[self.only_table] if self.only_table else database
-            async with await watched.watch():
+            async with await self._choose_watched(database).watch():
                 entries = await self._list_entries(self.selects_table)
             followed = {name: entry for name, entry in entries.items() if not changes.get_rules(name).skip}
             problems = {name: server.explain_unfollowed(entry) for name, entry in followed.items()}
@@ -189,9 +189,15 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             await self._open_stream(self._log["token"])
         return position
 
+    def _choose_watched(self, database: Database) -> "Database | Collection":
+        """Return the collection or the database to watch. A change stream refuses most values of `readConcernLevel`."""
+        from pymongo.read_concern import ReadConcern
+
+        database = database.with_options(codec_options=RAW_OPTIONS, read_concern=ReadConcern())
+        return database[self.only_table] if self.only_table else database
+
     async def _open_stream(self, token: str | None) -> None:
         """Open the change stream after a resume token, or else at the time of the position."""
-        watched = self._database[self.only_table] if self.only_table else self._database
         start_after = None if token is None else decode_token(token)
         start_at = to_timestamp(self._log["time"]) if token is None else None
 
@@ -204,7 +210,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         if reads_old_rows:
             stages.append(_LIMIT_PRE_IMAGE)
 
-        self._stream = await watched.with_options(codec_options=RAW_OPTIONS).watch(
+        self._stream = await self._choose_watched(self._database).watch(
             stages,
             full_document_before_change="whenAvailable" if reads_old_rows else None,
             full_document="whenAvailable" if self._server.has_post_images else None,
@@ -367,7 +373,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         with translate_mongo_errors(self.options):
             collection = await self._mongo.get_collection(table)
             parts = min(MAX_READERS, await collection.estimated_document_count() // FIRST_BATCH_SIZE)
-            cuts = await find_split_points(collection, parts, await find_max_id(collection))
+            cuts = await find_split_points(collection, parts, await find_max_id(Reader(collection)))
             raw = collection.with_options(RAW_OPTIONS)  # the index sorts by type first, so its ends show a mixture
             ends = [await raw.find_one({}, {"_id": 1}, sort=[("_id", order)]) for order in (1, -1)]
         known = self._id_types.setdefault(table, [])

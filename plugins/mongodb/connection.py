@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Container, Hashable, Iterator
+from collections.abc import Container, Hashable, Iterator, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -39,6 +39,7 @@ CONNECT_TIMEOUT_MS = 10_000
 """Milliseconds to look for a server that answers."""
 _REFUSAL = re.compile(r"\[refused: (.*?)\] \(configured timeouts")
 """Finds, in the driver's description of the servers, why a connection to one of them was not allowed."""
+_DURABLE_WRITES = {"w": "majority", "journal": True}
 
 AUTHENTICATION_FAILED = 18
 UNAUTHORIZED = 13
@@ -51,8 +52,8 @@ PERMANENT_CODES = {2, 9, 14, 59, 121, 10334, 11000}
 class MongoOptions(PluginOptions, kw_only=True):
     """The options of all MongoDB plugins."""
 
-    role: ClassVar[str] = "read"
-    """The built-in role that has the privileges which the plugin needs."""
+    writes: ClassVar[bool] = False
+    """Whether the plugin writes. It then reads from the primary, and needs the role `readWrite`."""
     url_options: ClassVar[frozenset[str]] = frozenset({
         "appName", "authSource", "compressors", "zlibCompressionLevel", "uuidRepresentation",
         "authMechanism=DEFAULT", "authMechanism=PLAIN", "authMechanism=SCRAM-SHA-1", "authMechanism=SCRAM-SHA-256",
@@ -99,7 +100,7 @@ class MongoConnection:
         self._options = options
         self._route = get_route(network)
         self._network = None if self._route.tunnel else network  # a tunnel checks its targets itself
-        self._key = ClientKey(network, options.url, options.password, options.timeout)
+        self._key = ClientKey(network, options.url, options.password, options.timeout, options.writes)
         self._owns_pool = shared is None
         self._pool: ClientPool = ClientPool() if shared is None else shared.setdefault(ClientPool, ClientPool())
         self._pooled: PooledClient | None = None
@@ -115,8 +116,8 @@ class MongoConnection:
             self._pooled = self._pool.acquire(self._key, lambda: self._create_client(url_options))
         return self._pooled
 
-    async def _check_url(self) -> Container[str]:
-        """Check the servers of the URL, even if a client for them is open. Returns the names of the URL's options."""
+    async def _check_url(self) -> Mapping[str, Any]:
+        """Check the servers of the URL, even if a client for them is open. Returns the URL's options."""
         from pymongo.asynchronous.uri_parser import parse_uri
 
         try:
@@ -130,10 +131,10 @@ class MongoConnection:
         fails_early = self._route.tunnel is not None or get_policy(self._network).is_attended
         if fails_early and not self._pool.has_answering_server(self._key):
             await _probe_servers(parsed["nodelist"], self._route.tunnel)
-        url_options: Container[str] = parsed["options"]
+        url_options: Mapping[str, Any] = parsed["options"]
         return url_options
 
-    def _create_client(self, url_options: Container[str]) -> Client:
+    def _create_client(self, url_options: Mapping[str, Any]) -> Client:
         from pymongo import AsyncMongoClient
 
         defaults: dict[str, Any] = {
@@ -141,10 +142,10 @@ class MongoConnection:
             "connectTimeoutMS": CONNECT_TIMEOUT_MS,
             "serverSelectionTimeoutMS": CONNECT_TIMEOUT_MS,
             "socketTimeoutMS": self._options.timeout * 1000,
-            "w": "majority",
-            "journal": True,
+            **_DURABLE_WRITES,
         }
         own = {name: value for name, value in defaults.items() if name not in url_options}
+        own |= _choose_overrides(url_options, writes=self._options.writes)
         with _build_route_options(self._route, self._network) as routed:
             return AsyncMongoClient(self._options.url, password=self._options.password, **own, **routed)
 
@@ -202,6 +203,26 @@ class MongoConnection:
             self._pool.release(pooled)
         if self._owns_pool:
             await self._pool.close()
+
+
+def _choose_overrides(url_options: Mapping[str, Any], *, writes: bool) -> dict[str, Any]:
+    """Return the driver's options that replace those of the URL, which may have been written for an application."""
+    from pymongo import ReadPreference
+
+    # Any other representation would decode a binary `_id` as a UUID, and lose its subtype.
+    overrides: dict[str, Any] = {"uuidRepresentation": "unspecified"}
+    if url_options.get("w") == 0:  # the server would report neither an error nor what a write has matched
+        overrides |= _DURABLE_WRITES
+
+    level = url_options.get("readConcernLevel")
+    if writes:
+        # A writer must see its own positions and staged documents. A secondary may lack them, and so may the majority.
+        overrides |= {"read_preference": ReadPreference.PRIMARY, "readConcernLevel": "local"}
+    elif level == "available":  # a sharded cluster would also return documents that it has moved to another shard
+        overrides["readConcernLevel"] = "local"
+    elif level in ("linearizable", "snapshot"):  # the server allows them only for some reads
+        overrides["readConcernLevel"] = "majority"
+    return overrides
 
 
 async def _probe_servers(seeds: list[tuple[str, int]], tunnel: SocketOpener | None) -> None:
@@ -308,7 +329,8 @@ def _explain_missing_privilege(text: str, options: MongoOptions) -> Permanent:
         return Permanent(f"{server} does not let a client without login do this: {text}", code="permission")
     database = unquote(url.path.strip("/"))
     home = parse_qs(url.query).get("authSource", [database])[0]
-    grant = f'grantRolesToUser("{unquote(user)}", [{{role: "{options.role}", db: "{database}"}}])'
+    role = "readWrite" if options.writes else "read"
+    grant = f'grantRolesToUser("{unquote(user)}", [{{role: "{role}", db: "{database}"}}])'
     return Permanent(
         f"{server} does not let the user {user} do this: {text.partition(' {')[0]}; as an administrator, run "
         f'`db.getSiblingDB("{home}").{grant}`',

@@ -31,6 +31,7 @@ from collect_node.plugin import Permanent, Record, RecordError, SinkHistory
 from plugins.capabilities import RunCommit
 from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions
+from plugins.mongodb.indexes import ensure_key_index
 from plugins.mongodb.scopes import TASKS
 from plugins.mongodb.types import DocumentEncoder
 from plugins.shared.tables.receipts import Receipts, TaskPlace, locate_receipt
@@ -154,7 +155,7 @@ class CollectionGroup:
         group = await self._encode_runs(accepted, validation.get_validator(options))
         group = _drop_case_twins(group, sampled, shard.key)
         if group and shard.mode == "upsert":
-            await upserts.create_key_index(collection, shard.key)
+            await ensure_key_index(collection, shard.key)
         return await _GroupWriter(collection, group, is_joined=bool(sampled)).write_runs(), later
 
     async def _encode_runs(self, commits: Sequence[RunCommit], validator: Mapping[str, Any]) -> list[_Run]:

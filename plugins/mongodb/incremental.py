@@ -17,8 +17,8 @@ import msgspec
 
 from collect_node._plugin import ordering
 from collect_node.plugin import Batch, Record, Rejected, Since
-from plugins.mongodb.connection import Collection
 from plugins.mongodb.queries import MongoFilter, match_range_superset
+from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.values import decode_documents
 from plugins.shared.reading import future
 from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
@@ -111,31 +111,32 @@ class WindowFilter:
 
 
 async def find_highest_value(
-    collection: Collection, user_filter: MongoFilter, since: Since, max_time: str, clock: Callable[[], float]
+    reader: Reader, user_filter: MongoFilter, since: Since, max_time: str, clock: Callable[[], float]
 ) -> HighestValue:
     """Find the highest value of the field from `since.value` on. `clock`: that of the node."""
     began = clock()
-    highest, server_time = await _find_maximum(collection, user_filter, since, max_time)
+    highest, server_time = await _find_maximum(reader, user_filter, since, max_time)
     now = clock()
     if server_time is not None:  # the search may have seen documents that were written while it ran
         now = server_time + (now - began)
 
     present = highest
     if future.is_ahead(highest, now):
-        present, _ = await _find_maximum(collection, user_filter, since, future.find_present_limit(highest, now))
+        present, _ = await _find_maximum(reader, user_filter, since, future.find_present_limit(highest, now))
     return HighestValue(highest, present, now)
 
 
-async def find_present_maximum(collection: Collection, where: MongoFilter, field: str, now: float) -> Any:
+async def find_present_maximum(reader: Reader, where: MongoFilter, field: str, now: float) -> Any:
     """Return the highest value among some documents that is not a time in the future; None if there is none."""
-    highest = await find_highest_value(collection, where, Since(field), find_future_limit(now), lambda: now)
+    highest = await find_highest_value(reader, where, Since(field), find_future_limit(now), lambda: now)
     return highest.present
 
 
 async def _find_maximum(
-    collection: Collection, user_filter: MongoFilter, since: Since, max_time: str
+    reader: Reader, user_filter: MongoFilter, since: Since, max_time: str
 ) -> tuple[Any, float | None]:
     """Return the highest value below `max_time`, and the server's clock when the search began. None: no document."""
+    collection, session = reader
     field = since.field
     unusable = {"$nor": [{field: {"$gte": datetime.fromisoformat(max_time)}}, {field: float("inf")}]}
     candidates = [user_filter, match_range_superset(field, since.value), unusable]
@@ -143,7 +144,7 @@ async def _find_maximum(
     maxima: dict[str, Any] = {}
     server_time = None
     steps: list[MongoFilter] = [{"$match": {"$and": candidates}}, by_type]
-    async for page in _decode_batches(await collection.aggregate_raw_batches(steps)):
+    async for page in _decode_batches(await collection.aggregate_raw_batches(steps, session=session)):
         maxima |= {row["_id"]: row["value"] for row in page}
         for row in page:
             server_time = datetime.fromisoformat(row["now"]).timestamp()
@@ -157,7 +158,7 @@ async def _find_maximum(
     # Texts are compared here, one by one.
     if not maxima.keys().isdisjoint(_TEXT_TYPES):
         texts = {"$and": [*candidates, {field: {"$type": _TEXT_TYPES}}]}
-        async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1})):
+        async for page in _decode_batches(collection.find_raw_batches(texts, {field: 1}, session=session)):
             values = ordering.get_column(page, field)
             tracker = tracker.include_values(value for value in values if is_new(value) and not is_future(value))
 
@@ -166,13 +167,13 @@ async def _find_maximum(
 
 
 async def find_boundary_documents(
-    collection: Collection, user_filter: MongoFilter, field: str, result: BoundaryRows, max_time: str
+    reader: Reader, user_filter: MongoFilter, field: str, result: BoundaryRows, max_time: str
 ) -> None:
     """Fill `result` with the ids of the documents at the cursor, at the upper bound, and far in the future."""
     is_future = ordering.build_cursor_filter(max_time, inclusive=True)
     filters = [match_range_superset(field, group.first_value, group.value) for group in result.groups]
     query = {"$and": [user_filter, {"$or": [match_range_superset(field, max_time), *filters]}]}
-    async for page in _decode_batches(collection.find_raw_batches(query, {field: 1})):
+    async for page in _decode_batches(reader.collection.find_raw_batches(query, {field: 1}, session=reader.session)):
         for record, value in zip(page, ordering.get_column(page, field), strict=True):
             if is_future(value):
                 result.null_cursor.add(record["_id"])

@@ -8,11 +8,10 @@ A load fills a hidden collection, which is then renamed. A transaction cannot re
 it in the task's document. The same writer, or else the next one, carries it out before any other write.
 """
 
-import contextlib
 import dataclasses
 import datetime as dt
 import hashlib
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from typing import Any, NamedTuple
 
 import bson
@@ -28,7 +27,8 @@ from collect_node._plugin.tables import (
 )
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Permanent, PluginContext, PositionMoved, Record, SinkContext
-from plugins.mongodb.connection import Collection, translate_mongo_errors
+from plugins.mongodb.connection import UNAUTHORIZED, Collection, translate_mongo_errors
+from plugins.mongodb.indexes import INDEX_CONFLICTS, ensure_key_index, find_index, ignore_failure, list_directions
 from plugins.mongodb.runs import require_newest_run
 from plugins.mongodb.scopes import SOURCE_ID, TASKS, find_replaced, match_scope, open_collection, read_collection_id
 from plugins.mongodb.staging import RUNS, match_run
@@ -45,12 +45,13 @@ from plugins.mongodb.verify import has_other_writer, refuse_case_twin
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 KEY_INDEX = "collect_key"
+"""The name of the index that the mirror creates. In a load, this index also tells the swap which fields are the key."""
 TRANSACTION_WRITES = 10_000
 TRANSACTION_BYTES = 8 << 20
 """A transaction must fit into the server's cache, and end within a minute."""
 NAMESPACE_NOT_FOUND = 26
+INDEX_NOT_FOUND = 27
 NAMESPACE_EXISTS = 48
-INDEX_CONFLICT = 85
 
 
 class _Write(NamedTuple):
@@ -181,7 +182,7 @@ class ChangeCollections:
         key = batch.schema.key if self.context.mode == "upsert" else ()
         if key and self._scope:  # a scope has its key inside `_id`
             key = ("_id",)
-        await self._create_key_index(output, key)
+        await self._create_key_index(name, output, key)
         await self._visible[name].claim_fields(batch.records, appends=self.context.mode != "upsert" and not is_load)
 
         for record, data in zip(batch.records, documents, strict=True):
@@ -210,11 +211,18 @@ class ChangeCollections:
             mark = UpdateOne(query, {"$set": build_mark(self.on_delete, document.get(CHANGED_AT))})
             self._writes[row_key] = [*earlier, _Write(output, mark, len(data))]
 
-    async def _create_key_index(self, output: str, key: tuple[str, ...]) -> None:
-        if key not in ((), ("_id",)) and (output, key) not in self._indexed:
-            await self._require_collections()
-            with _ignore_failure(INDEX_CONFLICT):  # it exists under another name
-                await self._database[output].create_index([(field, 1) for field in key], unique=True, name=KEY_INDEX)
+    async def _create_key_index(self, name: str, output: str, key: tuple[str, ...]) -> None:
+        """Index the key in `output`: the visible collection `name`, or the hidden one of its load."""
+        if key in ((), ("_id",)) or (output, key) in self._indexed:
+            return
+        await self._require_collections()
+
+        # The load will get the user's index too. The server allows both only if they differ in more than their names.
+        direction = 1
+        existing = await find_index(self._database[name], key, unique=True, other_than=KEY_INDEX)
+        if existing is not None:
+            direction = -list_directions(existing)[0][1]
+        await ensure_key_index(self._database[output], key, name=KEY_INDEX, direction=direction)
         self._indexed.add((output, key))
 
     # ---- the commit
@@ -361,7 +369,7 @@ class ChangeCollections:
 
     async def _begin_load(self, name: str, hidden: str) -> None:
         options = await self._database[name].options()
-        with _ignore_failure(NAMESPACE_EXISTS):
+        with ignore_failure(NAMESPACE_EXISTS):
             await self._database.create_collection(hidden, check_exists=False, **options)
 
     async def _prepare_swap(self, name: str, step: ChangeStep) -> dict[str, Any]:
@@ -374,7 +382,7 @@ class ChangeCollections:
 
         is_shared = await self._is_shared(name)
         if is_shared:  # the load will be merged into it
-            await self._create_key_index(name, tuple(key))
+            await self._create_key_index(name, name, tuple(key))
             await self.plugin.alert(
                 f"the collection {name} also has documents from elsewhere, so its load has deleted none. A later "
                 "delete in the source applies to the document with that key, whoever wrote it last. To get an "
@@ -382,7 +390,7 @@ class ChangeCollections:
             )
         else:
             if not self._scope:  # the collection of a scope stays, with its indexes
-                await self._copy_indexes(visible, hidden, list(indexes.values()))
+                await self._copy_indexes(visible, hidden, indexes)
             has_key = KEY_INDEX in indexes or KEY_INDEX not in await visible.index_information()
             if self.on_delete != "delete" and not step.refreshes and has_key:
                 await self._copy_deleted_documents(visible, hidden, key)
@@ -390,11 +398,19 @@ class ChangeCollections:
         leftovers = await self._list_hidden(name)
         return {"name": name, "hidden": hidden.name, "key": key, "shared": is_shared, "drop": leftovers}
 
-    async def _copy_indexes(self, visible: Collection, hidden: Collection, existing: Sequence[Any]) -> None:
-        """Give a load the user's indexes, unless one of its `existing` ones has the same fields."""
+    async def _copy_indexes(self, visible: Collection, hidden: Collection, existing: Container[str]) -> None:
+        """Give a load the user's indexes. `existing`: the names of those that it has."""
         for index in await (await visible.list_indexes()).to_list():
-            if index["name"] != KEY_INDEX and all(index["key"] != known["key"] for known in existing):
-                await self._database.command("createIndexes", hidden.name, indexes=[index])
+            if index["name"] != KEY_INDEX and index["name"] not in existing:
+                with ignore_failure(*INDEX_CONFLICTS):  # the index of the key stands for it
+                    await self._database.command("createIndexes", hidden.name, indexes=[index])
+
+    async def _drop_spare_key_index(self, name: str, key: Sequence[str]) -> None:
+        """Drop the index that a load has brought along, if an index of the user serves the key."""
+        visible = self._database[name]
+        if await find_index(visible, key, unique=True, other_than=KEY_INDEX):
+            with ignore_failure(INDEX_NOT_FOUND, UNAUTHORIZED):
+                await visible.drop_index(KEY_INDEX)
 
     async def _copy_deleted_documents(self, visible: Collection, hidden: Collection, key: list[str]) -> None:
         """Add to a load the visible documents that it lacks, marked as deleted."""
@@ -425,8 +441,9 @@ class ChangeCollections:
                     [*own_id, {"$merge": {"into": name, "on": swap["key"], "whenMatched": "replace"}}]
                 )
             else:
-                with _ignore_failure(NAMESPACE_NOT_FOUND):
+                with ignore_failure(NAMESPACE_NOT_FOUND):
                     await hidden.rename(name, dropTarget=True)
+                await self._drop_spare_key_index(name, swap["key"])
             for leftover in swap["drop"]:
                 await self._database.drop_collection(leftover)
             self._indexed = {entry for entry in self._indexed if entry[0] != name}
@@ -468,14 +485,3 @@ def build_mark(on_delete: OnDelete, changed_at: Any = None) -> dict[str, Any]:
         return {}
     mark = {CHANGE: "delete", CHANGED_AT: changed_at} if changed_at else {CHANGE: "delete"}
     return {**mark, DELETED_AT: dt.datetime.now(dt.UTC)} if on_delete == "soft_delete" else mark
-
-
-@contextlib.contextmanager
-def _ignore_failure(code: int) -> Iterator[None]:
-    from pymongo.errors import OperationFailure
-
-    try:
-        yield
-    except OperationFailure as error:
-        if error.code != code:
-            raise

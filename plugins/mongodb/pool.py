@@ -37,6 +37,7 @@ class ClientKey:
     url: str
     password: str | None = field(repr=False)
     timeout: float
+    writes: bool
 
 
 class PooledClient:

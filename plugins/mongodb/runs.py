@@ -19,6 +19,7 @@ from collect_node._plugin.tables import DELETED_AT, OnDelete, explain_kept_rows,
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
+from plugins.mongodb.indexes import ensure_index
 from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, RUNS, match_run
 from plugins.mongodb.upserts import Upsert, build_upsert, match_key
@@ -113,7 +114,7 @@ class SeenKeys:
         self._owner = {"collection": collection.name, "task": task, "fields": " ".join(key)}
 
     async def create_index(self) -> None:
-        await self._keys.create_index([(field, 1) for field in (*self._owner, "run")])
+        await ensure_index(self._keys, [*self._owner, "run"])
 
     async def record_keys(self, upserts: Sequence[Upsert], run: str, session: Any) -> None:
         from pymongo import ReplaceOne

@@ -13,6 +13,7 @@ from typing import Any
 from collect_node._plugin.context import Scope
 from collect_node.plugin import Permanent
 from plugins.mongodb.connection import Collection
+from plugins.mongodb.indexes import ensure_index
 from plugins.mongodb.values import RAW_OPTIONS
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import name_main_task, name_shared_owner
@@ -70,7 +71,7 @@ async def claim_collection(collection: Collection, task: str, scope: Scope) -> N
 async def open_collection(collection: Collection, task: str, scope: Scope) -> None:
     """Claim a collection, and create it with its index."""
     await claim_collection(collection, task, scope)
-    await collection.create_index(scope.column)
+    await ensure_index(collection, [scope.column])
 
 
 async def read_collection_id(collection: Collection) -> Any:

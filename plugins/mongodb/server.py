@@ -67,12 +67,15 @@ async def read_cluster_time(database: Database) -> int:
 
 async def require_same_history(database: Database, info: ServerInfo, position: ChangePosition, refresh: Rerun) -> None:
     """Raise Permanent for another replica set, or one that has lost changes. It would accept the resume token."""
+    from pymongo import ReadPreference
+
     if any(position.origin.get(name, value) != value for name, value in info.replica_set.items()):
         raise build_gap_error("this is another replica set than the task has followed", refresh, "collection")
 
     if not (position.log["event"] and info.replica_set):  # nothing was read yet, or it is a sharded cluster
         return
-    oplog = database.client.local["oplog.rs"]
+    # A secondary may still lack a change that the task has read from another member.
+    oplog = database.client.local.get_collection("oplog.rs", read_preference=ReadPreference.PRIMARY)
     timestamp = Timestamp(*divmod(position.log["event"], 1 << 32))
     with _skip_if_refused():
         if await oplog.find_one({"ts": timestamp}, {"ts": 1}):

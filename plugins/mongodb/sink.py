@@ -81,8 +81,10 @@ from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.group_commit import CollectionGroup
 from plugins.mongodb.incremental import find_present_maximum
+from plugins.mongodb.indexes import ensure_key_index
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.newest_rows import CollectionMarks
+from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.staging import (
     POSITIONS,
     StagingCollection,
@@ -92,7 +94,7 @@ from plugins.mongodb.staging import (
     publish_run,
 )
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
-from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, create_key_index, find_existing
+from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, find_existing
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
 from plugins.shared.tables.row_marks import (
@@ -112,7 +114,7 @@ MAX_MIRRORED_BYTES = 16 << 20
 
 
 class MongoSinkOptions(MongoOptions, kw_only=True):
-    role: ClassVar[str] = "readWrite"
+    writes: ClassVar[bool] = True
     types: Annotated[
         dict[str, str],
         about(
@@ -411,8 +413,8 @@ class MongoSink(
 
     async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:  # noqa: ARG002 -- the contract's
         with self._mongo.translate_errors():
-            collection = await self._mongo.get_collection()
-            return await find_present_maximum(collection, scopes.match_scope(self.context.scope), field, now)
+            reader = Reader(await self._mongo.get_collection())
+            return await find_present_maximum(reader, scopes.match_scope(self.context.scope), field, now)
 
     async def was_erased(self, copy: CopyContext) -> bool:
         with self._mongo.translate_errors():
@@ -617,7 +619,7 @@ class MongoSink(
             await self._seen_keys.create_index()
         if not self.context.scope and list(context.key) != ["_id"]:
             await self._upserts.refuse_case_twin_fields(context.key)
-            await create_key_index(self._collection, context.key)
+            await ensure_key_index(self._collection, context.key)
         return checkpoint
 
     async def _load_checkpoint(self) -> Checkpoint:

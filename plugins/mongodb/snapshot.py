@@ -22,8 +22,15 @@ UNAVAILABLE_CODES = (50, 72, 148, 246, 263)
 
 async def read_cluster_time(collection: Collection) -> str:
     """Return the time of the newest write; "" on a standalone server."""
-    time = (await collection.database.command("ping")).get("operationTime")
+    return format_cluster_time((await collection.database.command("ping")).get("operationTime"))
+
+
+def format_cluster_time(time: Timestamp | None) -> str:
     return "" if time is None else f"{time.time}.{time.inc}"
+
+
+def parse_cluster_time(text: str) -> Timestamp:
+    return Timestamp(*map(int, text.split(".")))
 
 
 async def plan_snapshot(collection: Collection, cluster_time: str) -> ShardSnapshot:
@@ -58,16 +65,13 @@ async def read_version(collection: Collection) -> str:
 
 @contextlib.asynccontextmanager
 async def open_session(collection: Collection, cluster_time: str) -> AsyncIterator[Any]:
-    """Yield a session that reads at this time, or None without one. Raises SnapshotLost."""
+    """Yield a session that reads at this time. Raises SnapshotLost."""
     from pymongo.errors import ConfigurationError, OperationFailure
 
-    if not cluster_time:
-        yield None
-        return
     try:
         session: Any = collection.database.client.start_session(snapshot=True)
         async with session:
-            session._snapshot_time = Timestamp(*map(int, cluster_time.split(".")))  # noqa: SLF001 -- it has no option
+            session._snapshot_time = parse_cluster_time(cluster_time)  # noqa: SLF001 -- it has no option
             yield session
     except ConfigurationError:
         raise SnapshotLost("MongoDB has snapshot reads only since version 5.0") from None

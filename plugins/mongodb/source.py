@@ -6,7 +6,8 @@ every kind of `_id`. A position is the `_id` of the last document read.
 A full run reads one `snapshot`. Other runs end at the highest `_id` that existed when they were planned. An
 incremental run also has an upper bound for its field; see `plugins.mongodb.incremental`.
 
-`ShardPlan.end` is the last position of the shard and a `CursorWindow`, which is None in a full run.
+`ShardPlan.end` is the last position of the shard and a `CursorWindow`, which is None in a full run. If the source may
+read from secondaries, the cluster time that the shard must see follows; see `plugins.mongodb.secondaries`.
 """
 
 import contextlib
@@ -46,6 +47,7 @@ from plugins.mongodb.incremental import (
     find_present_maximum,
 )
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
+from plugins.mongodb.secondaries import CURRENT, Reader, choose_start_time, may_read_secondary, open_reader
 from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
 from plugins.mongodb.types import TYPED_OPTIONS, infer_schema, mark_native_fields
 from plugins.mongodb.values import (
@@ -73,6 +75,8 @@ FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
 NO_VALUE_SUFFIX = "\nno value"
 """After the name of a collection, in the source state: what the first run has copied without a cursor value."""
+READ_AT_SUFFIX = "\nread at"
+"""The same for the cluster time of the last incremental plan that may have read from a secondary."""
 SAMPLE_DOCUMENTS = 1000
 SAMPLE_BYTES = 4 << 20
 """The types of a collection are inferred from a random sample of at most this size."""
@@ -164,12 +168,14 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
                 await _check_field_exists(collection, selector.field)
             self.schema = await _sample_schema(collection, self._user_filter)
             if request.range is not None:
-                slices = enumerate(slice_range(request))
-                return [ShardPlan(key=f"{index:04d}", covers=covers) for index, covers in slices]
+                return await _plan_ranges(collection, request)
 
-            windows = [None] if request.since is None else await self._plan_windows(collection, request, request.since)
             snapshot = await self._plan_snapshot(collection) if wants_snapshot(self.context, request) else None
-            last = await find_max_id(collection)  # after the bound, or documents below it could lie beyond the end
+            after = await _choose_plan_time(collection, request)
+            async with open_reader(collection, after) as reader:
+                windows = [None] if request.since is None else await self._plan_windows(reader, request, request.since)
+                last = await find_max_id(reader)  # after the bound, or documents below it could lie beyond the end
+                read_at = CURRENT if after == CURRENT else reader.cluster_time
             shards = await _choose_shard_count(collection, request)
             cuts = await find_split_points(collection, shards, last)
 
@@ -177,8 +183,13 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
 
         # The ranges of `_id` share the first window. Each further window is a group of documents at the boundary of the
         # cursor, and gets a shard of its own.
+        spans: list[tuple[Any, list[Any]]]
         spans = [(start, [end, windows[0]]) for start, end in zip([None, *cuts], ends, strict=True)]
         spans += [(None, [None, window]) for window in windows[1:]]
+        if read_at and request.since is not None:
+            self.source_state[collection.name + READ_AT_SUFFIX] = read_at
+        if read_at:
+            spans = [(start, [*end, read_at]) for start, end in spans]
         plans = [
             ShardPlan(key=f"{index:04d}", start=start, end=msgspec.to_builtins(end))
             for index, (start, end) in enumerate(spans)
@@ -191,21 +202,22 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         return await plan_snapshot(collection, self._cluster_time)
 
     async def _plan_windows(
-        self, collection: Collection, request: CollectRequest, since: Since
+        self, reader: Reader, request: CollectRequest, since: Since
     ) -> Sequence[CursorWindow | None]:
         """Return the window of the ordinary shards, followed by one for each group at the boundary."""
+        collection = reader.collection
         max_time = find_future_limit(self.context.clock())
         last = msgspec.convert(request.source_state.get(collection.name, ()), BoundaryState)
-        highest = await self._find_highest_value(collection, since, max_time, BoundaryState() if since.keyed else last)
+        highest = await self._find_highest_value(reader, since, max_time, BoundaryState() if since.keyed else last)
         top = highest.value
         is_new = top is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(top))
         window = CursorWindow(top if is_new else since.value, max_time)
         if since.keyed:
             return [msgspec.structs.replace(window, horizon=highest.find_cursor_limit(since), left_out=0)]
 
-        window.left_out = await self._count_left_out(collection, request, since)
+        window.left_out = await self._count_left_out(reader, request, since)
         documents = BoundaryRows(since, window.bound, last, highest.find_overlap_start(since))
-        await find_boundary_documents(collection, self._user_filter, since.field, documents, max_time)
+        await find_boundary_documents(reader, self._user_filter, since.field, documents, max_time)
         boundary = plan_boundary(since, documents, last)
         if boundary.state != last:
             self.source_state[collection.name] = msgspec.to_builtins(boundary.state)
@@ -216,13 +228,14 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
 
-    async def _count_left_out(self, collection: Collection, request: CollectRequest, since: Since) -> int:
+    async def _count_left_out(self, reader: Reader, request: CollectRequest, since: Since) -> int:
         """Count the documents without a cursor value that the first run has not copied. That run notes its own."""
+        collection, session = reader
         key = collection.name + NO_VALUE_SUFFIX
         query = self._match_missing_values(since.field)
-        count = await collection.count_documents(query)
+        count = await collection.count_documents(query, session)
         if since.value is None:
-            last = await collection.find_one(query, {"_id": 1}, sort=[("_id", -1)]) if count else None
+            last = await collection.find_one(query, {"_id": 1}, sort=[("_id", -1)], session=session) if count else None
             if last is not None or key in request.source_state:
                 self.source_state[key] = last and [count, to_position(last["_id"])]
             return 0
@@ -231,18 +244,20 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             return count
         # The count alone would miss a new document if another one was deleted.
         copied, last_id = request.source_state[key]
-        newer = await collection.count_documents({"$and": [query, match_id_range(from_position(last_id), None)]})
+        newer = await collection.count_documents(
+            {"$and": [query, match_id_range(from_position(last_id), None)]}, session
+        )
         return max(newer, count - int(copied))
 
     def _match_missing_values(self, field: str) -> MongoFilter:
         return {"$and": [self._user_filter, {field: None}]}
 
     async def _find_highest_value(
-        self, collection: Collection, since: Since, max_time: str, last: BoundaryState
+        self, reader: Reader, since: Since, max_time: str, last: BoundaryState
     ) -> HighestValue:
         """Search from the cursor on, and among all documents only if there are none. Sets `highest_cursor`."""
         search = functools.partial(
-            find_highest_value, collection, self._user_filter, max_time=max_time, clock=self.context.clock
+            find_highest_value, reader, self._user_filter, max_time=max_time, clock=self.context.clock
         )
         start = since.value
         if start is not None and last.low is not None and ordering.build_cursor_filter(last.low)(start):
@@ -272,16 +287,15 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         decoder = _PageDecoder(context, stream or self.options.stream, None, None)
 
         with translate_mongo_errors(self.options):
-            collection = await self._mongo.require_collection(stream)
-            async for page, last in read_pages(
-                collection, lambda low: match_id_range(low, None), None, context, fields=names
-            ):
-                yield decoder.build_batch(page, last, None, None)
+            async with open_reader(await self._mongo.require_collection(stream), CURRENT) as reader:
+                pages = read_pages(reader, lambda low: match_id_range(low, None), None, context, fields=names)
+                async for page, last in pages:
+                    yield decoder.build_batch(page, last, None, None)
 
     async def find_highest_cursor(self, stream: str, field: str) -> Any:
         with translate_mongo_errors(self.options):
-            collection = await self._mongo.require_collection(stream)
-            return await find_present_maximum(collection, {}, field, self.context.clock())
+            async with open_reader(await self._mongo.require_collection(stream), CURRENT) as reader:
+                return await find_present_maximum(reader, {}, field, self.context.clock())
 
     async def identify_origin(self, stream: str) -> ServerIdentity:
         """Use the UUID of the collection, which mongorestore does not keep. A view has none."""
@@ -312,17 +326,18 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             selection.keep_missing_values()
         position = context.resume
         stream = context.request.stream or self.options.stream
+        opening = _open_shard_reader(collection, context.shard, snapshot)
         if snapshot is not None and snapshot.last:  # the last shard of a snapshot has no upper end
             context = msgspec.structs.replace(context, shard=msgspec.structs.replace(context.shard, end=None))
         decoder = _PageDecoder(context, stream, selection, within)
 
-        async with open_session(collection, snapshot.id if snapshot else "") as session:
+        async with opening as reader:
             # The first shard begins by reporting the documents that no shard selects. That batch needs a position.
             if selection is not None and selection.keep and position is None and is_first_shard:
                 position = to_position(MinKey())
                 count = window.left_out if window else None
                 if count is None:
-                    count = await collection.count_documents(self._match_missing_values(selection.field))
+                    count = await reader.collection.count_documents(self._match_missing_values(selection.field))
                 reason = f"no value in {selection.field!r}"
                 missing = [Dropped(reason, count, expected=context.request.range is None)] if count else []
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
@@ -330,7 +345,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
-            async for page, last in read_pages(collection, build_filter, low, context, session):
+            async for page, last in read_pages(reader, build_filter, low, context):
                 end = to_position(last["_id"])
                 yield decoder.build_batch(page, last, position, end)
                 position = end
@@ -387,12 +402,41 @@ def _parse_window(shard: ShardPlan) -> CursorWindow | None:
     return msgspec.convert(shard.end[1], CursorWindow) if shard.end and shard.end[1] is not None else None
 
 
+async def _plan_ranges(collection: Collection, request: CollectRequest) -> list[ShardPlan]:
+    """Plan a shard for each slice. A range is not collected again, so a secondary must have all writes so far."""
+    now = await choose_start_time(collection, None)
+    end = [None, None, now] if now else None
+    return [ShardPlan(key=f"{index:04d}", end=end, covers=covers) for index, covers in enumerate(slice_range(request))]
+
+
+async def _choose_plan_time(collection: Collection, request: CollectRequest) -> str:
+    """Return the state that a plan must see at least; see `open_reader`."""
+    is_comparison = request.mode == "full" and "full_streams" not in request.hints  # or a preview
+    if is_comparison and may_read_secondary(collection):
+        return CURRENT
+    if request.since is None or request.since.value is None:
+        return ""
+    # A member that is behind the cursor would look like a source that was restored from a backup.
+    return await choose_start_time(collection, request.source_state.get(collection.name + READ_AT_SUFFIX))
+
+
+@contextlib.asynccontextmanager
+async def _open_shard_reader(
+    collection: Collection, shard: ShardPlan, snapshot: ShardSnapshot | None
+) -> AsyncIterator[Reader]:
+    if snapshot is not None and snapshot.id:
+        async with open_session(collection, snapshot.id) as session:
+            yield Reader(collection, session)
+    else:
+        async with open_reader(collection, shard.end[2] if shard.end and len(shard.end) > 2 else "") as reader:
+            yield reader
+
+
 async def read_pages(
-    collection: Collection,
+    reader: Reader,
     build_filter: Callable[[Any], MongoFilter],
     low: Any,
     context: CollectContext,
-    session: Any = None,
     *,
     fields: Iterable[str] | None = None,
 ) -> AsyncIterator[tuple[bytes, dict[str, Any]]]:
@@ -403,6 +447,7 @@ async def read_pages(
 
     Where a page ends depends only on the documents, so a second reading from the same position gives the same pages.
     """
+    collection, session = reader
     max_records = context.batch_records
     size = context.batch_bytes
     count = 0
@@ -457,9 +502,9 @@ def _find_page_bounds(data: bytes, start: int, max_records: int, size: int) -> _
     return _PageBounds(last, offset, full=count == max_records or offset - start >= size)
 
 
-async def find_max_id(collection: Collection) -> Any:
+async def find_max_id(reader: Reader) -> Any:
     """Return the highest `_id` in BSON order, or None if there are no documents."""
-    document = await collection.find_one({}, {"_id": 1}, sort=[("_id", -1)])
+    document = await reader.collection.find_one({}, {"_id": 1}, sort=[("_id", -1)], session=reader.session)
     return None if document is None else document.get("_id")
 
 

@@ -18,7 +18,7 @@ from collect_node._plugin import ordering
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.tables import DELETED_AT, check_added_values
-from collect_node.plugin import Permanent, PluginContext, Record
+from collect_node.plugin import PluginContext, Record
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, TASKS, match_scope
 from plugins.mongodb.values import JSON_OPTIONS, RAW_OPTIONS
@@ -89,22 +89,6 @@ async def list_stored_fields(collection: Collection, selection: Mapping[str, Any
     shape = {"$map": {"input": {"$objectToArray": "$$ROOT"}, "in": "$$this.k"}}
     shapes = await collection.aggregate([selection, {"$group": {"_id": shape}}], session=session, allowDiskUse=True)
     return {name async for shape in shapes for name in shape["_id"]}
-
-
-async def create_key_index(collection: Collection, key: Sequence[str]) -> None:
-    """Create the unique index of a key, unless it exists. Raises Permanent if documents have equal keys."""
-    from pymongo.errors import DuplicateKeyError
-
-    if list(key) == ["_id"]:
-        return
-    try:
-        await collection.create_index([(field, 1) for field in key], unique=True)
-    except DuplicateKeyError:
-        raise Permanent(
-            f"several documents of {collection.name!r} have the same {', '.join(key)}, or none; "
-            "correct or delete them, or choose another key",
-            code="key",
-        ) from None
 
 
 @dataclasses.dataclass(eq=False)

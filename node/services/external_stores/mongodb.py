@@ -12,6 +12,7 @@ from collect_node._plugin.exact_json import to_text
 from node.config.stores import StoreConfig
 from node.services.external_stores.rows import COLUMNS, LETTERS, RUNS, TASKS, MirrorRow, Values
 from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors
+from plugins.mongodb.indexes import ensure_index
 
 DUPLICATE_KEY = 11000
 MAX_DEPTH = 50
@@ -21,6 +22,7 @@ MAX_DEPTH = 50
 class _MongoStoreOptions(MongoOptions):
     """The URL comes from node.toml and not from a task, so it may name files of the host."""
 
+    writes = True
     url_options = MongoOptions.url_options | {"tlsCAFile", "tlsCRLFile"}
 
 
@@ -37,7 +39,7 @@ class MongoStore:
         with translate_mongo_errors(self._options):
             self._database = (await self._mongo.get_client()).get_default_database()
             for table in self.tables:
-                await self._database[table].create_index("task")
+                await ensure_index(self._database[table], ["task"])
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
         with translate_mongo_errors(self._options):
@@ -56,8 +58,7 @@ class MongoStore:
             try:
                 await self._database[table].bulk_write(writes, ordered=False)
             except BulkWriteError as error:
-                codes = {failure["code"] for failure in error.details["writeErrors"]}
-                if codes != {DUPLICATE_KEY} or error.details["writeConcernErrors"]:
+                if error.details["writeConcernErrors"] or not all(map(_is_taken_id, error.details["writeErrors"])):
                     raise
 
     async def delete(self, table: str, ids: Sequence[str]) -> None:
@@ -66,6 +67,11 @@ class MongoStore:
 
     async def close(self) -> None:
         await self._mongo.close()
+
+
+def _is_taken_id(failure: dict[str, Any]) -> bool:
+    """Check whether a write has failed on the index of `_id`, and not on a unique index that the user has added."""
+    return failure["code"] == DUPLICATE_KEY and list(failure.get("keyPattern", ["_id"])) == ["_id"]
 
 
 def _build_document(row: MirrorRow) -> dict[str, Any]:
