@@ -15,6 +15,13 @@ from plugins.http.request import HttpRequest
 VALIDATOR_TTL = 45 * 86_400.0
 """Seconds for which a response with an ETag or Last-Modified is cached. A monthly task still finds it."""
 _CONDITIONAL_HEADERS = {"ETag": "If-None-Match", "Last-Modified": "If-Modified-Since"}
+_KEPT_HEADERS = frozenset({
+    "content-encoding", "content-length", "content-range", "content-type",
+    "connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade",
+    "proxy-authenticate", "proxy-authentication-info", "proxy-authorization",
+})  # fmt: skip
+"""The headers that a 304 does not update (RFC 9111, section 3.2): those on which the stored body depends, and those of
+one connection. Many servers give an empty response a default `Content-Type`."""
 
 
 class _CachedResponse(msgspec.Struct, array_like=True):
@@ -38,6 +45,24 @@ def build_conditional_headers(headers: Mapping[str, str]) -> dict[str, str]:
     return conditions
 
 
+def update_conditional_headers(conditions: Mapping[str, str], not_modified: Mapping[str, str]) -> dict[str, str]:
+    """Return the result of `build_conditional_headers` after a 304 with the headers `not_modified`."""
+    return {**conditions, **build_conditional_headers(_merge_headers(CIMultiDict(), not_modified))}
+
+
+def _merge_headers(stored: CIMultiDict[str], not_modified: Mapping[str, str]) -> CIMultiDict[str]:
+    """Return the stored headers with those of a 304 in their place (RFC 9111, section 4.3.4)."""
+    received = CIMultiDict(not_modified)
+    of_connection = {name.strip().lower() for names in received.getall("Connection", ()) for name in names.split(",")}
+    updates = CIMultiDict(pair for pair in received.items() if pair[0].lower() not in _KEPT_HEADERS | of_connection)
+    return CIMultiDict([*(pair for pair in stored.items() if pair[0] not in updates), *updates.items()])
+
+
+def _list_lasting_headers(headers: CIMultiDict[str]) -> list[tuple[str, str]]:
+    """List the headers in a form to compare, without the time of the response."""
+    return sorted((name.lower(), value) for name, value in headers.items() if name.lower() != "date")
+
+
 async def fetch_through_cache(
     context: PluginContext, request: HttpRequest, send: Callable[[HttpRequest], Awaitable[HttpResponse]]
 ) -> HttpResponse:
@@ -50,12 +75,18 @@ async def fetch_through_cache(
     url = URL(stored.url, encoded=True)
     headers = CIMultiDict(stored.headers)
     is_fresh = 0 <= context.clock() - stored.at < (request.cache or 0)
+    is_stored = is_fresh
     if not is_fresh:
         conditions = build_conditional_headers(headers) if request.method == "GET" else {}
         response = await send(msgspec.structs.replace(request, headers={**request.headers, **conditions}))
         if response.status != 304:
             return dataclasses.replace(response, request=request)
         context.metrics.count("unchanged")
+
+        # An unchanged page may have got a link to the next one. With `cache = 0`, only such a change is stored again.
+        merged = _merge_headers(headers, response.headers)
+        is_stored = not request.cache and _list_lasting_headers(merged) == _list_lasting_headers(headers)
+        headers = merged
 
     return HttpResponse(
         request=request,
@@ -67,7 +98,7 @@ async def fetch_through_cache(
         cookies={},
         body=stored.body,
         charset=stored.charset,
-        cached=is_fresh or not request.cache,
+        cached=is_stored,
     )
 
 

@@ -24,7 +24,7 @@ from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retry
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
-from plugins.http.cached import build_conditional_headers
+from plugins.http.cached import build_conditional_headers, update_conditional_headers
 from plugins.http.request import HttpRequest
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
@@ -157,7 +157,11 @@ class Downloader:
             response = await self._fetch_with_retry(url, file, stored)
             if isinstance(response, CollectError):
                 return response
-            if response.status == 304:
+            if stored is not None and response.status == 304:
+                conditions = update_conditional_headers(stored.conditions, response.headers)
+                if conditions != stored.conditions:
+                    confirmed = msgspec.structs.replace(stored, conditions=conditions)
+                    await self._call_store(_store_version, self._store, name, file, confirmed, stored)
                 return None
             file.seek(0)
             digest = await asyncio.to_thread(hashlib.file_digest, file, "sha256")

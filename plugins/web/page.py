@@ -41,6 +41,7 @@ class WebPage(msgspec.Struct, array_like=True):
     `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
     `detail`: its fields as the detail page of an item. `followed`: selector in `follow` -> the links that it finds.
     `duplicate_keys`: the JSON-LD scripts in which an object repeats a key.
+    `robots_header`: the rules for this crawler in the header X-Robots-Tag, which `noindex` and `nofollow` include.
     """
 
     kind: Literal["html", "redirect", "sitemap", "index", "file"]
@@ -56,6 +57,7 @@ class WebPage(msgspec.Struct, array_like=True):
     detail: Record = {}
     followed: dict[str, list[str]] = {}
     duplicate_keys: int = 0
+    robots_header: str = ""
 
 
 def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:

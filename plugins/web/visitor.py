@@ -8,11 +8,13 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+import msgspec
+
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.errors import PROXY_FAILED
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
 from plugins.http.body import UnreadableBody
-from plugins.http.cached import build_conditional_headers
+from plugins.http.cached import build_conditional_headers, update_conditional_headers
 from plugins.http.redirects import REDIRECT_STATUSES
 from plugins.http.request import HttpRequest
 from plugins.shared.text.decoding import UTF8, find_label
@@ -120,8 +122,7 @@ class PageFetcher:
                 else:
                     response = await fetch()
             if cached_page is not None and response.status == 304:
-                self._context.metrics.count("unchanged")
-                return self._note_files(cached_page)
+                return await self._reuse_page(url, cached_page, response, start=start)
             return self._note_files(self._convert_response(url, response, start=start, is_rendered=browser is not None))
         except CollectError as error:
             parts = (self._session, self._browser, self.extractor)
@@ -144,6 +145,21 @@ class PageFetcher:
             self._downloader.close()
         if self._browser is not None:
             await self._browser.close()
+
+    async def _reuse_page(self, url: str, page: WebPage, not_modified: SiteResponse, *, start: bool) -> VisitOutcome:
+        """Return a cached page, updated with the headers of its 304."""
+        has_rules = page.kind == "html" and "X-Robots-Tag" in not_modified.headers
+        if has_rules and self._read_robots_header(not_modified) != page.robots_header:
+            return await self.fetch_page(url, start=start)  # the cache does not tell which rules the HTML itself has
+
+        self._context.metrics.count("unchanged")
+        validators = update_conditional_headers(page.validators, not_modified.headers)
+        if validators != page.validators:
+            page = msgspec.structs.replace(page, validators=validators)
+        return self._note_files(page)
+
+    def _read_robots_header(self, response: SiteResponse) -> str:
+        return filter_robots_headers(self._options.user_agent, response.headers.getall("X-Robots-Tag", ()))
 
     def _note_files(self, page: VisitOutcome) -> VisitOutcome:
         if self._downloader and isinstance(page, WebPage):
@@ -222,9 +238,9 @@ class PageFetcher:
             return WebPage("file") if self._stores_start_files and start else Dropped(NOT_HTML_REASON, example=url)
 
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)
-        rules = response.headers.getall("X-Robots-Tag", ())
-        if rules and page.kind == "html":
-            apply_robots_rules(page, filter_robots_headers(self._options.user_agent, rules))
+        if page.kind == "html":
+            page.robots_header = self._read_robots_header(response)
+            apply_robots_rules(page, page.robots_header)
         return page
 
 

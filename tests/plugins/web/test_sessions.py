@@ -200,6 +200,18 @@ async def test_each_file_is_downloaded_once(shop: Shop, tmp_path: Path) -> None:
     assert conditions == {'"1"'}
 
 
+async def test_a_304_gives_a_file_its_new_validator(shop: Shop, tmp_path: Path) -> None:
+    options: dict[str, Any] = {"depth": 0, "download": {"fields": ["manual"], "path": "files"}}
+    answers = [web.Response(body=b"file", headers={"ETag": '"1"'})]
+    answers += [web.Response(status=304, headers={"ETag": 'W/"1"'}), web.Response(status=304)]
+    intercept_requests(shop, lambda request: answers.pop(0) if request.path.endswith(".pdf") else None)
+    for _ in range(3):
+        crawl = await Crawl(shop, tmp_path).run("/products/1", **options)
+    asked = [request.headers.get("If-None-Match") for request in shop.api.requests if request.path.endswith(".pdf")]
+    assert asked == [None, '"1"', 'W/"1"']
+    assert (tmp_path / crawl.records[0]["manual_path"]).read_bytes() == b"file"
+
+
 @pytest.mark.parametrize("fault", ["404", "500", "page", "large", "private", "file"])
 async def test_a_file_that_cannot_be_downloaded_is_a_dead_letter(shop: Shop, tmp_path: Path, fault: str) -> None:
     target = {"private": "http://169.254.169.254/", "file": "file:///etc/passwd"}.get(fault)

@@ -130,6 +130,24 @@ async def test_a_second_crawl_downloads_only_what_has_changed(site: Site) -> Non
     assert site.requested_paths.count("/robots.txt") == 1
 
 
+async def test_a_304_replaces_the_headers_of_a_page(site: Site) -> None:
+    def build_page(**headers: str) -> dict[str, Any]:
+        return {"text": make_links("c"), "content_type": "text/html", "headers": {"ETag": '"1"', **headers}}
+
+    def build_304(**headers: str) -> dict[str, Any]:
+        return {"status": 304, "headers": headers}
+
+    closed, opened = ({"X-Robots-Tag": rules} for rules in ("nofollow", "all"))
+    site.pages["/"] = build_page(**closed)
+    assert await site.crawl_paths() == ["/"]
+    site.pages["/"] = [build_304(**closed, ETag='W/"1"'), build_304()]
+    assert await site.crawl_paths() == await site.crawl_paths() == ["/"]
+    assert site.api.requests[-1].headers["If-None-Match"] == 'W/"1"'
+
+    site.pages["/"] = [build_304(**opened), build_page(**opened)]
+    assert await site.crawl_paths() == ["/", "/c"]
+
+
 async def test_only_a_page_that_keeps_failing_becomes_a_dead_letter(site: Site) -> None:
     busy = {"status": 429, "headers": {"Retry-After": "0"}}
     site.pages |= {"/a": {"status": 500}, "/c": [{"status": 502}, ""], "/d": [busy, busy, ""]}
