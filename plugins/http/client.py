@@ -139,7 +139,8 @@ class HttpClient:
         response = await self._send_throttled_request(request)
         if response.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.token_path):
             return response
-        return await self._echoes.mask_response(response)
+        basic = request.headers.get("Authorization", "").partition(" ")[2]  # it may hide a secret under two encodings
+        return await self._echoes.mask_response(response, tokens=[basic] if response.status >= 400 else [])
 
     async def _send_throttled_request(
         self, request: HttpRequest, check: ResponseCheck | None = None, *, read: ReadBody = read_body

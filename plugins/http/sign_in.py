@@ -15,7 +15,8 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
+from urllib.parse import quote_plus
 
 import msgspec
 from yarl import URL
@@ -61,6 +62,7 @@ MAX_TOKEN_TTL = 3600.0
 MAX_SESSIONS = 1000
 """Sessions that a process keeps."""
 
+_REFUSAL_STATUSES = (400, 401, 403)
 _WRAPPER = re.compile(r"(\w+(?:\.\w+)*)\.\w+")
 _REQUIRED_FIELDS = {"bearer": "token", "oauth2": "token_url", "login": "url"}
 _USED_FIELDS = {
@@ -302,22 +304,14 @@ class AuthSession:
         return Credentials(headers=sent)
 
     async def _request_token(self, send: Send, refresh_token: str = "") -> HttpResponse:
-        """Ask for an OAuth 2 token. Servers want the client in the header or in the form, so both are tried."""
+        """Ask for an OAuth 2 token. Raises CollectError if the server gives none."""
         auth = self._auth
         form = {"grant_type": "client_credentials", "scope": auth.scope, **(auth.body or {})}
         if refresh_token:
             form |= {"grant_type": "refresh_token", "refresh_token": refresh_token}
 
-        client = {"client_id": auth.client_id, "client_secret": auth.client_secret or ""}
-        headers = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", **auth.headers}
-        basic = {**headers, "Authorization": _format_basic_auth(*client.values())}
-        for sent, more in ((basic, {}), (headers, client)):
-            body = {name: value for name, value in {**form, **more}.items() if value}
-            response = await send(HttpRequest(method="POST", url=URL(auth.token_url), headers=sent, body=body))
-            if response.status not in (400, 401):
-                break
-
-        if refresh_token and response.status in (400, 401, 403) and b"invalid_grant" in response.body:
+        response = await self._post_as_client(send, form)
+        if refresh_token and _refuses_grant(response):
             raise Permanent(
                 f"{response.summary}; the refresh token has expired, was revoked or was used elsewhere: "
                 "authorize the client again, and state the new token in auth.refresh_token",
@@ -325,6 +319,34 @@ class AuthSession:
             )
         classify_response(response, (), self._clock())
         return response
+
+    async def _post_as_client(self, send: Send, form: Mapping[str, Any]) -> HttpResponse:
+        """Post a form to the token endpoint, and name the client in each way that a server may want.
+
+        RFC 6749, section 2.3.1, form-encodes the id and the secret in the Basic header. Many servers do not decode
+        them, or want them in the form. The encoded header is rarely another one, as for + and %, so it comes last.
+        """
+        auth = self._auth
+        client = {"client_id": auth.client_id, "client_secret": auth.client_secret or ""}
+        common = {"Content-Type": "application/x-www-form-urlencoded", "Accept": "application/json", **auth.headers}
+
+        async def post(headers: Mapping[str, str], fields: Mapping[str, str]) -> HttpResponse:
+            body = {name: value for name, value in {**form, **fields}.items() if value}
+            url = URL(auth.token_url)
+            return await send(HttpRequest(method="POST", url=url, headers={**common, **headers}, body=body))
+
+        plain = _format_basic_auth(*client.values())
+        response = await post({"Authorization": plain}, {})
+        if response.status in (400, 401):
+            response = await post({}, client)
+
+        # A server that fails to decode a % may answer with any error.
+        encoded = _format_basic_auth(*map(quote_plus, client.values()))
+        if encoded == plain or response.status < 400 or response.status == 429:
+            return response
+        last = await post({"Authorization": encoded}, {})
+        refuses_client = last.status in _REFUSAL_STATUSES and not _refuses_grant(last)
+        return response if refuses_client else last  # the earlier answer may name the real cause
 
     def _read_grant(self, response: HttpResponse) -> Credentials:
         token = self._extract_token(response, self._auth.token_path or "access_token")
@@ -374,6 +396,10 @@ async def _finish_despite_cancel(exchange: Awaitable[Credentials]) -> Credential
             async with asyncio.timeout(CANCEL_GRACE):
                 await task
         raise
+
+
+def _refuses_grant(response: HttpResponse) -> bool:
+    return response.status in _REFUSAL_STATUSES and b"invalid_grant" in response.body
 
 
 def _build_bearer(token: str, until: float = float("inf")) -> Credentials:
