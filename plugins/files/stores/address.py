@@ -77,6 +77,8 @@ def resolve_access(options: PathOptions) -> Any:
     if not (option := get_store_option(options.path)):
         return None
     access = getattr(options, option, None) or ACCESS_TYPES[option]()
+    if isinstance(access, S3):
+        return access.resolve_bucket(options.path)
     return access.resolve_account(options.path) if isinstance(access, Azure) else access
 
 

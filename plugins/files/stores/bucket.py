@@ -4,7 +4,7 @@ import contextlib
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import IO, TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import IO, TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from urllib.parse import urlsplit
 
 import msgspec
@@ -36,6 +36,14 @@ REQUEST_TIMEOUT = timedelta(seconds=60)
 _DEFAULT_REGION = "us-east-1"
 _WRONG_REGION_CODES = ("AuthorizationHeaderMalformed", "PermanentRedirect", "IllegalLocationConstraintException")
 _EXPIRED_CODES = ("ExpiredToken", "TokenRefreshRequired")
+_PATH_STYLE_CODES = ("SecondLevelDomainForbidden", "PathStyleDomainForbidden")
+_TRANSIENT_STATUSES = ("408", "429")
+_VIRTUAL_HOSTED_SERVICE = re.compile(
+    r"(s3\.)?oss-[a-z0-9-]+\.aliyuncs\.com|[a-z0-9-]+\.oss\.aliyuncs\.com"
+    r"|cos(-internal)?\.[a-z0-9-]+\.(myqcloud\.com|tencentcos\.cn)"
+)
+"""The endpoints of Alibaba Cloud OSS and Tencent Cloud COS, which refuse the name of a bucket in the path."""
+_HOST_LABELS = re.compile(r"[a-z0-9][a-z0-9-]*(\.[a-z0-9][a-z0-9-]*)*")
 _ERROR_BODY = re.compile(r"<Code>(?P<code>\w+)</Code>\s*<Message>(?P<message>[^<\n]*)", re.DOTALL)
 _STATUS = re.compile(r"(?:status |\()code: (?P<status>\d+)")
 
@@ -50,6 +58,14 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ] = ""
     secret_key: Annotated[Secret, about("The secret access key.", {"secret": "S3_KEY"})] = ""
     session_token: Annotated[Secret, about("The session token of a temporary key.", {"secret": "S3_TOKEN"})] = ""
+    addressing_style: Annotated[
+        Literal["auto", "path", "virtual"],
+        about(
+            "Where a request names the bucket: in the `path`, or in the host name (`virtual`). `auto` is `virtual` for "
+            "Alibaba Cloud OSS and Tencent Cloud COS, and `path` for other stores.",
+            "virtual",
+        ),
+    ] = "auto"
 
     noun: ClassVar[str] = "bucket"
     delete_batch: ClassVar[int] = 1000
@@ -72,6 +88,31 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         return self.endpoint or f"https://s3.{self.region}.amazonaws.com"
 
     @property
+    def request_url(self) -> str:
+        """The URL with which all requests begin."""
+        return self.url
+
+    def resolve_bucket(self, path: str) -> "S3":
+        """Return the options for the bucket of a path, in the style that its store needs. Raises InvalidOption."""
+        bucket = path.partition("://")[2].partition("/")[0]
+        url = urlsplit(self.url)
+        host = url.hostname or ""
+        # The consoles of both services also show an endpoint that begins with the bucket.
+        hosts = (host, host.removeprefix(f"{bucket}."))
+        service = next(filter(_VIRTUAL_HOSTED_SERVICE.fullmatch, hosts), None)
+        if self.addressing_style == "path" or (self.addressing_style == "auto" and not service):
+            return self
+
+        remedy = 'set addressing_style = "path" in the table s3'
+        if not _HOST_LABELS.fullmatch(bucket):
+            raise InvalidOption("path", "names a bucket that cannot be a part of a host name", remedy=remedy)
+        if re.fullmatch(r"[\d.]+|.*:.*", host):
+            raise InvalidOption("s3/endpoint", "is an IP address, so it cannot name a bucket", remedy=remedy)
+        authority = f"{bucket}.{service or host}" + (f":{url.port}" if url.port else "")
+        bucket_url = url._replace(netloc=authority).geturl().rstrip("/")
+        return _VirtualHostedS3(**msgspec.structs.asdict(self), bucket_url=bucket_url)
+
+    @property
     def fixed_keys(self) -> AwsKeys:
         return AwsKeys(self.access_key, self.secret_key, self.session_token)
 
@@ -91,8 +132,20 @@ class S3(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         # use a provider, or AWS_SESSION_TOKEN from the node's environment would be sent too
         is_signed = role or self.access_key
         keys: dict[str, Any] = {"credential_provider": provide_keys} if is_signed else {"skip_signature": True}
-        keys["aws_endpoint_url_s3"] = self.url  # the variable of this name overrides `endpoint`
-        return S3Store(name, endpoint=self.url, region=self.region, **settings, **keys)
+        url = self.request_url
+        keys["aws_endpoint_url_s3"] = url  # the variable of this name overrides `endpoint`
+        keys["virtual_hosted_style_request"] = isinstance(self, _VirtualHostedS3)
+        return S3Store(name, endpoint=url, region=self.region, **settings, **keys)
+
+
+class _VirtualHostedS3(S3, kw_only=True):
+    """The options for a bucket that has a host name of its own. Secrets and connections still belong to `url`."""
+
+    bucket_url: str
+
+    @property
+    def request_url(self) -> str:
+        return self.bucket_url
 
 
 BucketOptions = S3 | Azure | Gcs
@@ -127,6 +180,8 @@ async def check_network(context: PluginContext, options: BucketOptions) -> str:
     if url.scheme == "http":
         return str(url.origin().with_host(await resolve_host(network, host, url.port or 80)))
     if network is not None:
+        if isinstance(options, S3):  # obstore connects to the host of the bucket, which may have another address
+            (host,) = parse_hosts(options.request_url)
         await network.check_host(host, url.port or 443)
     return ""
 
@@ -246,6 +301,9 @@ class Bucket:
             return Permanent(
                 f"{self._where}: {region}", remedy=Phrase("s3-region", "set the region in the table s3"), code="bucket"
             )
+        if code in _PATH_STYLE_CODES:
+            remedy = 'set addressing_style = "virtual" in the table s3'
+            return Permanent(f"{self._where}: the store wants the bucket in the host name; {remedy}", code="bucket")
         if status == "412":  # the ETag of `open_object` no longer matches
             return build_file_changed_error(self._where, "a file has changed")
 
@@ -265,7 +323,7 @@ class Bucket:
             return Permanent(f"{self._where}: access is refused{detail}; {remedy}", code="access", fault=fault)
 
         if status and status != "404":
-            error_type = Retryable if status >= "500" else Permanent
+            error_type = Retryable if status >= "500" or status in _TRANSIENT_STATUSES else Permanent
             return error_type(f"{self._where}: the store answers {status} {message}".rstrip(), code="store")
         unreachable = f"{self._where}: cannot be reached; check the endpoint"
         return None if status else Retryable(unreachable, code="unreachable")
@@ -279,7 +337,8 @@ def build_storage_options(
     They have the present keys of `role`, so build them again for each use, in a thread.
     """
     if isinstance(options, S3):
-        place = {"aws_endpoint_url": options.url, "aws_region": options.region}
+        place = {"aws_endpoint_url": options.request_url, "aws_region": options.region}
+        place["aws_virtual_hosted_style_request"] = "true" if isinstance(options, _VirtualHostedS3) else "false"
         present = role.read() if role else options.fixed_keys
         keys = {"aws_access_key_id": present.access_key, "aws_secret_access_key": present.secret_key}
         keys["aws_session_token"] = present.session_token
