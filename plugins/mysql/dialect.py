@@ -29,7 +29,7 @@ from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.mysql import types as mysql_types
 from plugins.mysql.definitions import read_definitions
-from plugins.mysql.invisible import ROW_KEY, find_hidden_key, find_hidden_periods
+from plugins.mysql.invisible import GENERATED_KEY, ROW_KEY, find_hidden_key, find_hidden_periods
 from plugins.mysql.session import READ_DEFAULTS, READ_SETTINGS, SessionDefaults
 from plugins.mysql.time_zones import format_zone, identify_zone
 from plugins.mysql.types import MAX_SCALE
@@ -685,6 +685,15 @@ class Mysql(ServerDatabase):
 
 
 class MysqlCatalog(DatabaseCatalog[Mysql]):
+    def __init__(self, db: Mysql) -> None:
+        super().__init__(db)
+        self.written_keys: set[TableName] = set()
+        """The tables in which a sink writes the values of `GENERATED_KEY` itself."""
+
+    def note_written_column(self, schema: str | None, name: str, column: str) -> None:
+        if column == GENERATED_KEY:
+            self.written_keys.add((schema, name))
+
     async def explain_missing_rollback(self, schema: str | None, name: str) -> str:
         """A table that does not exist yet gets the default engine."""
         engine_of_table = _TABLES.format(columns="engine") + _NAMED
@@ -818,7 +827,7 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         """
         source = self._db.quote_table(*table)
         columns = {column.name: column for column in described}
-        hidden_key = await find_hidden_key(self._db, shown, columns)
+        hidden_key = "" if table in self.written_keys else await find_hidden_key(self._db, shown, columns)
         columns.pop(hidden_key, None)
         periods = await find_hidden_periods(self._db, table, shown, columns) if self._db.is_mariadb else set()
         names = [name for name, *_ in shown if name != hidden_key and name not in periods]
@@ -1276,10 +1285,12 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         await self._db.execute(f"SELECT 1 FROM {table} LIMIT 0 FOR UPDATE")
 
     async def copy_table_definition(self, schema: str | None, name: str, copy: str, unchecked: Sequence[str]) -> None:
-        if not unchecked and await self._db.fetch_rows(_IS_ORDINARY, schema, name):
-            await self._db.execute(
-                f"CREATE TABLE {self._db.quote_table(schema, copy)} LIKE {self._db.quote_table(schema, name)}"
-            )
+        db = self._db
+        if unchecked or not await db.fetch_rows(_IS_ORDINARY, schema, name):
+            return
+        await db.execute(f"CREATE TABLE {db.quote_table(schema, copy)} LIKE {db.quote_table(schema, name)}")
+        if (schema, name) in db.catalog.written_keys and not db.is_mariadb:  # the copy's key would be hidden
+            await db.execute(f"ALTER TABLE {db.quote_table(schema, copy)} ALTER COLUMN {GENERATED_KEY} SET VISIBLE")
 
 
 class MysqlWriter(DatabaseWriter[Mysql]):

@@ -3,7 +3,8 @@
 All invisible columns are, with three exceptions:
 
 - The row key of a work table is private to this dialect.
-- A sink ignores the key that its server has generated for a table without one. In a source, that key identifies rows.
+- A sink ignores the key that its server has generated for a table without one, unless it writes that column. In a
+  source, that key identifies the rows.
 - The period of a system-versioned table belongs to its history, which is not copied.
 """
 

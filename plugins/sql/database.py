@@ -788,6 +788,9 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         table = await self.describe_table(schema, name)
         return None if table is None else (table, version)
 
+    def note_written_column(self, schema: str | None, name: str, column: str) -> None:
+        """Take note that a sink writes this column, which must then not be a `TableSchema.hidden_key`."""
+
     @abc.abstractmethod
     async def describe_columns(self, source: str) -> Sequence[Column]:
         """Describe the columns of `SELECT * FROM source`."""

@@ -84,7 +84,7 @@ async def start_replication(source: str, sink: str, folder: Path) -> AsyncIterat
         yield Replication(mesh, client, ScratchDatabase(source), ScratchDatabase(sink))
 
 
-@pytest.fixture(params=["mariadb", "mysql8"])
+@pytest.fixture(params=["mariadb", "mysql8", "mysql9"])
 def server(request: pytest.FixtureRequest) -> str:
     return str(request.getfixturevalue(request.param))
 
@@ -93,6 +93,12 @@ def server(request: pytest.FixtureRequest) -> str:
 async def task(server: str, postgresql: str, tmp_path: Path) -> AsyncIterator[Replication]:
     async with start_replication(server, postgresql, tmp_path) as replication:
         yield replication
+
+
+def choose_bank(source: ScratchDatabase) -> str:
+    """A server with GTIDs, which MySQL 9 has by default, refuses transactions that also write to MyISAM."""
+    has_gtids = source.fetch_rows("SHOW VARIABLES WHERE variable_name = 'gtid_mode' AND value = 'ON'")
+    return BANK.replace("MyISAM", "InnoDB") if has_gtids else BANK
 
 
 def generate_transaction(chance: random.Random, image: str = "FULL") -> str:
@@ -126,16 +132,16 @@ def generate_transaction(chance: random.Random, image: str = "FULL") -> str:
 @pytest.mark.campaign("mariadb")
 async def test_generated_transactions_arrive_without_a_load(task: Replication) -> None:
     chance = random.Random(1)
-    await task.run_task(BANK)
+    await task.run_task(choose_bank(task.source))
     for image in ("FULL", "MINIMAL", "NOBLOB"):
         script = "; ".join(generate_transaction(chance, image) for _ in range(120))
         assert "loaded again" not in await task.run_task(f"{script}; FLUSH BINARY LOGS")
 
 
-@pytest.mark.campaign("mysql8")
+@pytest.mark.campaign("mysql8", "mysql9")
 async def test_a_table_in_use_is_loaded_and_shows_whole_transactions(task: Replication) -> None:
     chance, sums = random.Random(2), set[int]()
-    task.change_source(BANK)
+    task.change_source(choose_bank(task.source))
     await task.client.submit(task.build_spec(idle_timeout="never"))
     alterations = ["ADD w int DEFAULT 7", "ADD z int FIRST", "DROP w"]
     while alterations:
@@ -243,7 +249,7 @@ async def test_prepared_transactions_arrive_when_they_commit(task: Replication) 
     assert "too large to be held" in await task.run_task(xa)
 
 
-@pytest.mark.campaign("mysql8")
+@pytest.mark.campaign("mysql8", "mysql9")
 async def test_columns_get_a_wider_type_when_their_values_need_it(server: str, tmp_path: Path) -> None:
     async with start_replication(server, server, tmp_path) as task:
         await task.run_task(
@@ -253,7 +259,7 @@ async def test_columns_get_a_wider_type_when_their_values_need_it(server: str, t
         await task.run_task("INSERT INTO t VALUES (3, false, '01:00')")
 
 
-@pytest.mark.campaign("*mysql8*")
+@pytest.mark.campaign("*mysql[89]*")
 async def test_a_trial_names_each_missing_privilege(task: Replication) -> None:
     user = f"user_{task.source.name}"
     task.change_source(f"CREATE TABLE t (id int PRIMARY KEY); CREATE USER '{user}'@'127.0.0.1'")

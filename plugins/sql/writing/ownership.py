@@ -131,6 +131,8 @@ class TableOwnership(SinkPart):
     def _remember_claims(self, rows: Iterable[Row]) -> None:
         for name, claim, field in rows:
             self._claims.setdefault((name, claim), set()).add(field)
+            if claim == TableClaim.WROTE:
+                self.schemas.note_written_column(name, field)
 
     async def _select_other_claims(self, name: str, columns: str, *kinds: TableClaim) -> Sequence[Row]:
         """Select from the claims of the other tasks that fill a table. A scope sees none."""

@@ -150,6 +150,13 @@ class SchemaManager:
         self._tables[name] = table
         self._existing_schemas.add(self._db.locate_table(self.schema, name)[0])
 
+    def note_written_column(self, name: str, column: str) -> None:
+        """Describe a column from now on even if the server has generated it as a key, because the source has it too."""
+        self._db.catalog.note_written_column(self.schema, name, column)
+        table = self._tables.get(name)
+        if table is not None and table.hidden_key == column:
+            self.forget_table(name)
+
     def require_scope_column(self, name: str, table: TableSchema) -> None:
         """Keep a scope away from all tables that are not meant for scopes."""
         column = table.columns.get(self.scope.column)

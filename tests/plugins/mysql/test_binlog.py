@@ -114,7 +114,7 @@ async def connect_mysql(url: str) -> Mysql:
     return await Mysql(ConnectionSettings(url=parse_database_url(url))).connect()
 
 
-@pytest.fixture(params=["mariadb", "mysql8"])
+@pytest.fixture(params=["mariadb", "mysql8", "mysql9"])
 def url(request: pytest.FixtureRequest) -> str:
     return ScratchDatabase(request.getfixturevalue(request.param)).url
 
@@ -129,7 +129,7 @@ async def server(url: str) -> AsyncIterator[Server]:
     await server.db.close()
 
 
-only_mysql = pytest.mark.parametrize("url", ["mysql8"], indirect=True)
+only_mysql = pytest.mark.parametrize("url", ["mysql8", "mysql9"], indirect=True)
 only_mariadb = pytest.mark.parametrize("url", ["mariadb"], indirect=True)
 
 
@@ -315,7 +315,7 @@ async def test_statements_and_xa_transactions(server: Server) -> None:
 
 async def test_a_stream_starts_after_a_set_of_gtids(server: Server) -> None:
     variable = "@@gtid_binlog_pos" if server.is_mariadb else "@@GLOBAL.gtid_executed"
-    if not server.is_mariadb:
+    if not server.is_mariadb and (await server.db.fetch_rows("SELECT @@gtid_mode"))[0][0] != "ON":
         await server.set_global("enforce_gtid_consistency", "ON")
         for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON"):
             await server.set_global("gtid_mode", mode)

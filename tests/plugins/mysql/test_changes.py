@@ -2,11 +2,15 @@
 
 from typing import Any
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
 from collect_node.plugin.testing import make_context
+from plugins.changes.packing import pack_definition, unpack_definition
 from plugins.mysql.changes import MysqlChanges
+from plugins.mysql.forms import TableForm
 from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.databases import ScratchDatabase, mysql
 from tests.plugins.sample_data import make_request
@@ -24,6 +28,18 @@ async def read_changes(base: ScratchDatabase, since: Any = None, resume: Any = N
         return [batch async for batch in source.collect(context)]
     finally:
         await source.shutdown()
+
+
+async def test_a_table_whose_invisible_column_was_not_copied_is_loaded_again(mysql: ScratchDatabase) -> None:
+    """The checkpoints of 3.5.0 have such columns."""
+    mysql.run("CREATE TABLE t (id int PRIMARY KEY, secret int INVISIBLE)", "INSERT INTO t (id, secret) VALUES (1, 7)")
+    position = msgspec.to_builtins((await read_changes(mysql))[-1].end)
+    forms = position["origin"]["notes"]["forms"]
+    form = unpack_definition(forms["t"], TableForm)
+    forms["t"] = pack_definition(replace(form, columns=[form.columns[0], replace(form.columns[1], is_copied=False)]))
+
+    records = strip_change_times(await read_changes(mysql, since=position))
+    assert records == [{"_change": "reload"}, {"id": 1, "secret": 7, "_change": "read"}]
 
 
 def strip_change_times(batches: list[Batch]) -> list[Record]:

@@ -143,3 +143,16 @@ def test_both_servers_generate_keys(sink: ScratchDatabase, command: str) -> None
         run_collect(command, source.url, sink.url)
         run_collect("diff", source.url, sink.url)
     assert_same_rows(source, sink, "SELECT my_row_id, n FROM items")
+
+
+@pytest.mark.parametrize("name", ["mysql8", "mysql9"])
+def test_a_mirror_fills_the_generated_key_of_a_prepared_table(sink: ScratchDatabase) -> None:
+    source = ScratchDatabase(sink.server)
+    source.run("CREATE TABLE older (n int)", "INSERT INTO older VALUES (1), (1)")
+    with set_globals(sink.server, GENERATED):
+        sink.run("CREATE TABLE items (n int)")
+        source.run("CREATE TABLE items (n int)", "INSERT INTO items VALUES (1), (2), (2)", "DELETE FROM items LIMIT 1")
+        copy_changes(source.url, sink.url)
+        source.run("DELETE FROM items LIMIT 1", "INSERT INTO items VALUES (3)", "DELETE FROM older LIMIT 1")
+        copy_changes(source.url, sink.url)
+    assert_same_rows(source, sink, "SELECT my_row_id, n FROM items", "SELECT * FROM older")

@@ -78,8 +78,11 @@ async def test_a_page_that_has_waited_for_a_rewrite_has_its_rows(
     async def count_page_rows() -> int:
         async with db.guard_table_page():
             if way == "copy":
-                return len((await db.reader.copy_page("SELECT id FROM t", [], ["integer"], 1000)).rows)
-            return len((await db.fetch_page("SELECT id FROM t", [])).rows)
+                page = await db.reader.copy_page("SELECT id FROM t", [], ["integer"], 1000)
+            else:
+                page = await db.fetch_page("SELECT id FROM t", [])
+        assert page is not None
+        return len(page.rows)
 
     address = url.replace(postgresql, request.getfixturevalue(server))
     async with connect_to(url) as application, await connect(address) as db:

@@ -17,7 +17,7 @@ from tests.plugins.databases import Session, open_session
 from tests.plugins.sample_data import make_request
 
 
-@pytest.fixture(params=["postgresql", "mariadb", "mysql8", "sqlite"])
+@pytest.fixture(params=["postgresql", "mariadb", "mysql8", "mysql9", "sqlite"])
 def session(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]:
     with open_session(request, request.param, tmp_path) as opened:
         if request.param == "sqlite":

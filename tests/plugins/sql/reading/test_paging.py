@@ -108,20 +108,20 @@ async def test_postgresql_reads_a_shard_without_statistics_about_once(
     assert COUNT <= sum(visited) < 3 * COUNT
 
 
-@pytest.mark.parametrize("server", ["mysql8", "mariadb"])
+@pytest.mark.parametrize("server", ["mysql8", "mysql9", "mariadb"])
 @pytest.mark.parametrize(
     ("columns", "values", "key"),
     [
         ("a enum('new', 'paid', 'closed'), b int", "1 + n % 3, n", "a, b"),
-        ("a int, b varchar(40)", "n % 2, md5(n)", "a, b"),
+        ("a int, b varchar(40)", "n % 2, left(sha2(n, 256), 32)", "a, b"),
         ("a int, b int", "n % 2, n", "a, b DESC"),
         ("a float, b int", "n / 3, 0", "a"),
         ("a bit(16), b int", "n, 0", "a"),
         ("a time(6), b int", "sec_to_time(n), 0", "a"),
-        ("a binary(16), b int", "unhex(md5(n)), 0", "a"),
+        ("a binary(16), b int", "unhex(left(sha2(n, 256), 32)), 0", "a"),
     ],
 )
-@pytest.mark.campaign("*mysql8*")
+@pytest.mark.campaign("*mysql[89]*")
 async def test_mysql_reads_each_row_about_once(
     request: pytest.FixtureRequest,
     server: str,
@@ -194,7 +194,7 @@ async def test_a_schema_copy_has_each_row_once(postgres: ScratchDatabase) -> Non
     }
 
 
-@pytest.mark.parametrize("server", ["mysql8", "mariadb"])
+@pytest.mark.parametrize("server", ["mysql8", "mysql9", "mariadb"])
 async def test_keys_that_are_longer_than_mysql_sorts_by_default(
     request: pytest.FixtureRequest, server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,7 +86,7 @@ SQLITE = {
     "boolean": "boolean",
     "date": "date",
 }
-TYPES = {"postgresql": POSTGRESQL, "mariadb": MYSQL, "mysql8": MYSQL, "sqlite": SQLITE}
+TYPES = {"postgresql": POSTGRESQL, "mariadb": MYSQL, "mysql8": MYSQL, "mysql9": MYSQL, "sqlite": SQLITE}
 ODD_TEXTS = ["", "\ufeff", '"', "\\N", "\\.", "NULL", "a\r\nb", "\n", "{,}"]
 EXAMPLES = settings(
     max_examples=20, phases=[Phase.generate], deadline=None, database=None, suppress_health_check=list(HealthCheck)
@@ -161,7 +161,7 @@ def format_literal(value: Any, server: str) -> str:
     text = (str(value) if isinstance(value, str | float | dt.date | dt.time) else str(to_json_value(value))).replace(
         "\0", ""
     )
-    text = text.replace("\\", "\\\\") if server in ("mariadb", "mysql8") else text
+    text = text.replace("\\", "\\\\") if server in ("mariadb", "mysql8", "mysql9") else text
     return "'" + text.replace("'", "''") + "'"
 
 
@@ -306,6 +306,7 @@ ODD_VALUES = {
 }
 """Declaration, literal, type and value."""
 ODD_VALUES["mysql8"] = ODD_VALUES["mariadb"]
+ODD_VALUES["mysql9"] = ODD_VALUES["mariadb"]
 
 
 @pytest.mark.parametrize("server", ODD_VALUES)
