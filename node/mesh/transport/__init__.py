@@ -2,6 +2,7 @@
 
     base.py      `Transport`, the contract of every plane; how a socket is read on an asyncio loop; `Backoff`
     plane.py     a plane over ZeroMQ with CURVE
+    names.py     resolves the host names of nodes in the background, and keeps their last addresses
     gate.py      decides which keys may connect; checks at startup that outsiders are refused
 
 Theory of operation. A *plane* carries whole messages between members. It has two ROUTER sockets: one binds and only
@@ -17,5 +18,5 @@ Every bound socket is a CURVE server with an enforced ZAP domain. Domain `mesh` 
 connection is admitted. A receiver takes the sender's identity from the authenticated key only, never from a
 routing id or a message body.
 
-May import: gossip.identity, node.address, node.security, msgspec, zmq. It does not know what messages mean.
+May import: gossip.identity, node.address, node.logs, node.security, msgspec, zmq. It does not know what messages mean.
 """

@@ -10,22 +10,27 @@ sequence number and a deadline.
 
 If a peer refuses this node's key, libzmq ends the session without reconnecting, and sends fail with EHOSTUNREACH. A
 later send dials again, after 0.1 to 5 s.
+
+Do not turn on ZMTP heartbeats. If the receive queue is full, as while the event loop stalls, they make libzmq 4.3.5
+abort the process (its issues 3937, 4364 and 4767). TCP keepalive ends the connection to a host that has vanished.
 """
 
 import asyncio
 import contextlib
 import errno
+import functools
 import os
 import random
 import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TypeVar
 
 import zmq
 
 from gossip.identity import NodeId
-from node.address import BadAddress, split_address
+from node.address import BadAddress, get_host, join_address, split_address
 from node.mesh.transport.base import (
     CONTROL_HWM,
     MAX_CONTROL_BYTES,
@@ -38,6 +43,7 @@ from node.mesh.transport.base import (
     SyncSocket,
 )
 from node.mesh.transport.gate import MESH_ZAP_DOMAIN
+from node.mesh.transport.names import NODE_NAMES, is_host_name, is_numeric_host
 from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster
 
@@ -49,6 +55,8 @@ REMEDIES = {
     errno.EACCES: "this user may not use that port: choose one from 1024 up",
 }
 REMEDY = "choose an address that this host has"
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +103,11 @@ def _configure_socket(socket: SyncSocket, limits: SocketLimits) -> None:
     socket.maxmsgsize = limits.max_message + CURVE_OVERHEAD
     socket.sndhwm = socket.rcvhwm = limits.hwm
     socket.handshake_ivl = 5_000
-    socket.heartbeat_ivl = 5_000
-    socket.heartbeat_timeout = 15_000
-    socket.heartbeat_ttl = 15_000
+    # A connection ends after 10 s without an answer from the other host, whether it is idle or not.
+    socket.tcp_keepalive = 1
+    socket.tcp_keepalive_idle = 5
+    socket.tcp_keepalive_intvl = 1
+    socket.tcp_keepalive_cnt = 5
     socket.setsockopt(zmq.TCP_MAXRT, 10_000)
     socket.connect_timeout = 3_000  # otherwise a lost SYN is repeated only after up to 32 s
     socket.reconnect_ivl = 100
@@ -106,7 +116,19 @@ def _configure_socket(socket: SyncSocket, limits: SocketLimits) -> None:
 
 @dataclass(slots=True)
 class _Link:
+    """The connection to a node.
+
+    Attributes:
+        address: The `host:port` that the node advertises.
+        name: Its host if that is a name, or else "".
+        endpoint: The numeric `host:port` that was dialled.
+        route: The routing id of the connection.
+
+    """
+
     address: str
+    name: str
+    endpoint: str
     route: bytes
 
 
@@ -130,7 +152,7 @@ class ZmqPlane:
     ) -> None:
         limits = SocketLimits(max_message, hwm)
         self._roster = roster
-        self._max_message = max_message
+        self._limits = limits
         self._receiver = bind_server_socket(context, bind=bind, pair=keys.pair, domain=MESH_ZAP_DOMAIN, limits=limits)
         self.bound_address = get_bound_address(self._receiver)
         self._sender = context.socket(zmq.ROUTER, socket_class=zmq.Socket)
@@ -139,6 +161,8 @@ class ZmqPlane:
         self._sender.curve_publickey = keys.pair.public
         self._sender.curve_secretkey = keys.pair.secret
         self._links: dict[NodeId, _Link] = {}
+        self._unresolved: dict[NodeId, list[tuple[str, bytes]]] = {}
+        """address and payload of the messages that wait for the first lookup of a node's name"""
         self._dialled = 0
         self._refusals: Backoff[NodeId] = Backoff(first=0.1, limit=5.0, rng=random.Random())
         self._reader = SocketReader(self._receiver, self._deliver_frame)
@@ -153,34 +177,36 @@ class ZmqPlane:
     def start(self, on_message: OnMessage) -> None:
         self._on_message = on_message
         self._reader.start()
-        loop = asyncio.get_running_loop()
-
-        def on_roster_changed(ids: frozenset[NodeId]) -> None:
-            """Pass the change on from the thread that made it."""
-            with contextlib.suppress(RuntimeError):  # this loop has ended
-                loop.call_soon_threadsafe(self._disconnect_revoked_nodes, ids)
-
-        self._unsubscribe = self._roster.subscribe(on_roster_changed)
+        self._unsubscribe = self._roster.subscribe(_bind_to_loop(self._disconnect_revoked_nodes))
 
     def send(self, to: NodeId, address: str, payload: bytes) -> bool:
-        if len(payload) > self._max_message:
-            raise MessageTooLarge(f"a message of {len(payload)} bytes; this plane carries up to {self._max_message}")
+        if len(payload) > (limit := self._limits.max_message):
+            raise MessageTooLarge(f"a message of {len(payload)} bytes; this plane carries up to {limit}")
         if to not in self._roster.keys:
             self.disconnect(to)
             return False
         link = self._links.get(to)
-        if link is None or link.address != address:
-            link = self._dial_peer(to, address)
+        if link is not None and link.address == address and not _has_name_moved(link):
+            return self._queue_message(to, link, payload)
+
+        try:
+            host, _ = split_address(address)
+        except BadAddress:  # it comes from other nodes
+            return False
+        if is_host_name(host) and (to in self._unresolved or not NODE_NAMES.get_addresses(host)):
+            return self._wait_for_lookup(to, address, payload)
+        link = self._dial_peer(to, address)
         return link is not None and self._queue_message(to, link, payload)
 
     def drain(self) -> None:
         self._reader.drain()
 
     def disconnect(self, node: NodeId) -> None:
+        self._unresolved.pop(node, None)
         if (link := self._links.pop(node, None)) is None:
             return
         try:
-            self._sender.disconnect(f"tcp://{link.address}")
+            self._sender.disconnect(f"tcp://{link.endpoint}")
         except zmq.ZMQError as error:
             if error.errno != errno.ENOENT:  # a refused session has already ended
                 raise
@@ -189,6 +215,7 @@ class ZmqPlane:
         self._unsubscribe()
         self._reader.stop()
         self._links.clear()
+        self._unresolved.clear()
         self._sender.close()
         self._receiver.close()
 
@@ -210,29 +237,49 @@ class ZmqPlane:
         self._sender.send(payload, zmq.NOBLOCK, copy=len(payload) < MIN_ZERO_COPY_BYTES)
         return True
 
+    def _wait_for_lookup(self, to: NodeId, address: str, payload: bytes) -> bool:
+        """Hold a message for a node whose name has no address yet. Returns False if too many are waiting."""
+        if to not in self._unresolved:
+            self._unresolved[to] = []
+            NODE_NAMES.call_after_lookup(get_host(address), functools.partial(_bind_to_loop(self._send_resolved), to))
+        if len(self._unresolved[to]) >= self._limits.hwm:
+            return False
+        self._unresolved[to].append((address, payload))
+        return True
+
+    def _send_resolved(self, to: NodeId) -> None:
+        """Send the messages that have waited for a lookup. If it has failed, they are lost, as in a partition."""
+        for address, payload in self._unresolved.pop(to, []):
+            if NODE_NAMES.get_addresses(get_host(address)):
+                self.send(to, address, payload)
+
     def _dial_peer(self, to: NodeId, address: str) -> _Link | None:
-        """Connect to a node. Returns None if it refused too recently, or if `address`, from others, is invalid.
+        """Connect to a node. Returns None if it refused too recently, or if the host of `address` is invalid.
 
         A peer with a new address is dialled at once, even if it refused at the old one.
         """
         moved = to in self._links
         if not moved and not self._refusals.is_ready(to, time.monotonic()):
             return None
-        try:
-            host, _ = split_address(address)
-        except BadAddress:
+        host, port = split_address(address)
+        name = host if is_host_name(host) else ""
+        if name:
+            host = next(iter(NODE_NAMES.get_addresses(name)), "")
+        if not is_numeric_host(host):
             return None
-        for node in [node for node, link in self._links.items() if link.address == address]:
+
+        endpoint = join_address(host, port)
+        for node in [node for node, link in self._links.items() if link.endpoint == endpoint]:
             self.disconnect(node)  # only one node can be at an address, and libzmq disconnects by address
         self.disconnect(to)
         self._dialled += 1
-        link = _Link(address, f"{to}#{self._dialled}".encode())
+        link = _Link(address, name, endpoint, f"{to}#{self._dialled}".encode())
         self._sender.ipv6 = ":" in host
         try:
             self._sender.curve_serverkey = self._roster.keys[to]
             self._sender.setsockopt(zmq.CONNECT_ROUTING_ID, link.route)
-            self._sender.connect(f"tcp://{address}")
-        except zmq.ZMQError:  # the host name or the key is not valid
+            self._sender.connect(f"tcp://{endpoint}")
+        except zmq.ZMQError:  # the key is not valid
             return None
         self._links[to] = link
         return link
@@ -258,6 +305,22 @@ class ZmqPlane:
 
     def _close_inbound_connection(self, descriptor: int) -> None:
         close_connection(descriptor, split_address(self.bound_address)[1])
+
+
+def _has_name_moved(link: _Link) -> bool:
+    """Whether a connection goes to an address that the node's name no longer has."""
+    return bool(link.name) and get_host(link.endpoint) not in NODE_NAMES.get_addresses(link.name)
+
+
+def _bind_to_loop(callback: Callable[[T], None]) -> Callable[[T], None]:
+    """Return a function that any thread may call, and that runs `callback` on the loop that is running now."""
+    loop = asyncio.get_running_loop()
+
+    def pass_on(argument: T) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            loop.call_soon_threadsafe(callback, argument)
+
+    return pass_on
 
 
 def close_connection(descriptor: int, port: int) -> bool:
