@@ -52,26 +52,28 @@ class RabbitConnection:
         self._connection: AbstractConnection | None = None
         self._channel: AbstractChannel | None = None
 
-    async def get_channel(self) -> "AbstractChannel":
-        """Return a channel with publisher confirms. A message that no queue takes is an error."""
-        if self._channel is None:
-            import aiormq
-            from yarl import URL
+    @property
+    def is_broken(self) -> bool:
+        """Whether the server or an error has closed the channel."""
+        return self._channel is not None and self._channel.is_closed
 
-            url = URL(self._options.url)
-            port = url.port or SYSTEM.ports[url.scheme]
-            host = url.raw_host or ""
-            route = get_route(self._network)
-            if route.tls is not None and url.scheme == "amqp":
-                raise build_plain_scheme_error("amqp")
-            address = host if route.tunnel else await resolve_host(self._network, host, port)
-            tls: dict[str, Any] = {"server_hostname": url.raw_host} if url.scheme == "amqps" else {}
-            async with asyncio.timeout(RESPONSE_TIMEOUT):
-                given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
-                self._connection = await aiormq.connect(
-                    given.with_host(address), transport_factory=_create_transport_factory(route), **tls
-                )
-                self._channel = await self._connection.channel(on_return_raises=True)
+    async def is_blocked(self) -> bool:
+        """Whether the server has stopped reading from this connection, because of a memory or disk alarm."""
+        if self._connection is None:
+            return False
+        try:
+            async with asyncio.timeout(0):
+                await self._connection.ready()
+        except TimeoutError:
+            return True
+        return False
+
+    async def get_channel(self) -> "AbstractChannel":
+        """Return a channel with publisher confirms. If it was closed, raise the cause."""
+        if self._channel is None:
+            self._channel = await self._connect()
+        if self._channel.is_closed:
+            raise _get_closing_cause(self._channel)
         return self._channel
 
     async def close(self) -> None:
@@ -82,6 +84,35 @@ class RabbitConnection:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESPONSE_TIMEOUT):
                     await connection.close()
+
+    async def _connect(self) -> "AbstractChannel":
+        import aiormq
+        from yarl import URL
+
+        from plugins.rabbitmq.properties import install_decoders
+
+        install_decoders()
+        url = URL(self._options.url)
+        port = url.port or SYSTEM.ports[url.scheme]
+        host = url.raw_host or ""
+        route = get_route(self._network)
+        if route.tls is not None and url.scheme == "amqp":
+            raise build_plain_scheme_error("amqp")
+        address = host if route.tunnel else await resolve_host(self._network, host, port)
+        tls: dict[str, Any] = {"server_hostname": url.raw_host} if url.scheme == "amqps" else {}
+        async with asyncio.timeout(RESPONSE_TIMEOUT):
+            given = url.update_query(name="collect-node").with_password(self._options.password or "guest")
+            self._connection = await aiormq.connect(
+                given.with_host(address), transport_factory=_create_transport_factory(route), **tls
+            )
+            return await self._connection.channel(on_return_raises=True)
+
+
+def _get_closing_cause(channel: "AbstractChannel") -> Exception:
+    from aiormq.exceptions import AMQPError
+
+    cause = None if channel.closing.cancelled() else channel.closing.exception()
+    return cause if isinstance(cause, AMQPError | OSError) else ConnectionError("the server no longer answers")
 
 
 def _create_transport_factory(route: Route) -> "TransportFactory":
@@ -144,6 +175,12 @@ def _translate_error(error: Exception, options: RabbitOptions) -> CollectError:
             return Permanent(f"{server}: {error}; create it, or check its name", code="source-missing")
         case errors.ChannelAccessRefused():
             return Permanent(f"{server}: {error}", code="permission")
+        case errors.ChannelPreconditionFailed() if "delivery acknowledgement" in str(error):
+            return Retryable(
+                f"{server} has taken its messages back, because they were not stored within its consumer_timeout; "
+                "speed up the sink, or raise that setting of RabbitMQ",
+                code="timeout",
+            )
         case errors.PublishError():
             return Permanent(
                 f"{server}: no queue takes messages with the routing key {error.args[1]!r}; bind one to the exchange",

@@ -2,25 +2,37 @@
 
 Records are published as they come, and `write` waits until the server has confirmed them. The server keeps no position
 for the sink. So after a crash the records since the last commit are published again, with the same `message_id`.
+
+A new attempt would repeat many rows, so the sink itself waits for a full queue, and goes on after a row that is too
+large for the server.
 """
 
 import asyncio
 import hashlib
+import math
+import re
+import time
+from collections.abc import Sequence
 from typing import Annotated
 
 from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.options import about
 from collect_node._plugin.runs import encode_position
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
-from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions, translate_amqp_errors
+from plugins.rabbitmq.connection import RabbitOptions, translate_amqp_errors
+from plugins.rabbitmq.publisher import ALARM, MAX_UNCONFIRMED, PERSISTENT, Message, Publisher, is_refusal
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.messages import fill_key_template
 
-MAX_UNCONFIRMED = 500
-"""Messages that wait for a confirmation together."""
-PERSISTENT = 2
-"""The delivery mode of messages that survive a restart of the server."""
 MAX_ROUTING_KEY_BYTES = 255
+LARGE_BYTES = 1 << 20
+"""Bytes from which a message may exceed the server's `max_message_size`, whose default is 16 MiB."""
+FULL_QUEUE_TIMEOUT = 30.0
+"""Seconds for which a queue may refuse one message, before the attempt fails."""
+MIN_FULL_QUEUE_DELAY = 0.1
+"""Seconds before a refused message is sent again. The delay doubles, because other queues get it each time."""
+
+_TOO_LARGE = re.compile(r"message size \d+ is larger than (?:configured )?max size (\d+)")
 
 
 class RabbitSinkOptions(RabbitOptions, kw_only=True):
@@ -46,46 +58,95 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._rabbit = RabbitConnection(context.options, context.network)
+        self._publisher = Publisher(context.options, context.network, on_alarm=self._warn_of_alarm)
+        self._window = MAX_UNCONFIRMED
+        """How many messages are published together. It is 1 after a refusal, and doubles with each success."""
+        self._max_bytes = math.inf
+        """The server's `max_message_size`, which it names only when a message has exceeded it."""
+        self._interrupted = ("", 0)
+        """The id of the batch in which a row was too large, and the number of rows that were published before it."""
 
     async def open(self, context: SinkContext) -> Checkpoint:
         with translate_amqp_errors(self.options):
-            await self._rabbit.get_channel()
+            await self._publisher.get_channel()
         return await super().open(context)
 
     async def write(self, batch: Batch) -> None:
-        from pamqp.commands import Basic
-
-        keys = [self._build_routing_key(record) for record in batch.records]
         id_parts = (self.shard.task, self.shard.run, self.shard.shard, batch.end)
-        id_prefix = hashlib.blake2b(encode_position(id_parts).encode(), digest_size=12).hexdigest()
-        with translate_amqp_errors(self.options):
-            channel = await self._rabbit.get_channel()
-            for start in range(0, len(keys), MAX_UNCONFIRMED):
-                await asyncio.gather(
-                    *(
-                        channel.basic_publish(
-                            to_json(batch.records[index]),
-                            exchange=self.options.exchange,
-                            routing_key=keys[index],
-                            properties=Basic.Properties(
-                                content_type="application/json",
-                                delivery_mode=PERSISTENT,
-                                message_id=f"{id_prefix}-{index}",
-                            ),
-                            mandatory=True,
-                            timeout=RESPONSE_TIMEOUT,
-                        )
-                        for index in range(start, min(start + MAX_UNCONFIRMED, len(keys)))
-                    )
-                )
+        batch_id = hashlib.blake2b(encode_position(id_parts).encode(), digest_size=12).hexdigest()
+        messages = [self._build_message(record, f"{batch_id}-{index}") for index, record in enumerate(batch.records)]
+
+        # After a RecordError, the batch comes again without that row. The rows before it must not be repeated.
+        interrupted_id, published = self._interrupted
+        self._interrupted = ("", 0)
+        done = published if interrupted_id == batch_id else 0
+        while done < len(messages):
+            size = len(messages[done].body)
+            if size > self._max_bytes:
+                self._interrupted = (batch_id, done)
+                reason = f"the message has {size:,} bytes, but the server's max_message_size is {self._max_bytes:,}"
+                raise RecordError(batch.records[done], reason, code="too-large")
+            with translate_amqp_errors(self.options):
+                done += await self._publish_next(messages, done)
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
             self._build_routing_key(record)
 
     async def shutdown(self) -> None:
-        await self._rabbit.close()
+        await self._publisher.close()
+
+    async def _publish_next(self, messages: Sequence[Message], start: int) -> int:
+        """Publish some messages from `start` on. Returns how many of them were confirmed, up to the first failure."""
+        errors = await self._publisher.publish(self._choose_messages(messages, start))
+        failures = [(index, error) for index, error in enumerate(errors) if error is not None]
+        if not failures:
+            self._window = min(2 * self._window, MAX_UNCONFIRMED)
+            return len(errors)
+
+        confirmed, error = failures[0]
+        if too_large := _TOO_LARGE.search(str(error)):
+            self._max_bytes = int(too_large[1])
+            return confirmed
+        if not is_refusal(error):
+            raise error
+
+        # Go on from the refused message, even if later ones were accepted, so that the later row of a key comes last.
+        self._window = 1
+        await self._publish_to_full_queue(messages[start + confirmed])
+        return confirmed + 1
+
+    async def _publish_to_full_queue(self, message: Message) -> None:
+        """Send a refused message again until the queue has room for it. Raises the refusal after a timeout."""
+        deadline = time.monotonic() + FULL_QUEUE_TIMEOUT
+        delay = MIN_FULL_QUEUE_DELAY
+        while True:
+            await asyncio.sleep(delay)
+            [error] = await self._publisher.publish([message])
+            if error is None:
+                return
+            delay *= 2
+            if not is_refusal(error) or time.monotonic() + delay > deadline:
+                raise error
+
+    def _choose_messages(self, messages: Sequence[Message], start: int) -> Sequence[Message]:
+        """Choose the messages to publish together. Only the first may be large.
+
+        The server closes the channel for a message that is too large. The confirmations of earlier ones would be lost.
+        """
+        large = min(self._max_bytes, LARGE_BYTES)
+        end = min(start + self._window, len(messages))
+        first_large = next((index for index in range(start + 1, end) if len(messages[index].body) > large), end)
+        return messages[start:first_large]
+
+    def _build_message(self, record: Record, message_id: str) -> Message:
+        from pamqp.commands import Basic
+
+        properties = Basic.Properties(content_type="application/json", delivery_mode=PERSISTENT, message_id=message_id)
+        return Message(self.options.exchange, self._build_routing_key(record), to_json(record), properties)
+
+    def _warn_of_alarm(self) -> None:
+        self.context.warn(f"the sink has had to wait: {ALARM}")
 
     def _build_routing_key(self, record: Record) -> str:
         """Raise RecordError if the record lacks a field of the routing key."""

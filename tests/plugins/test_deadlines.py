@@ -65,7 +65,7 @@ async def test_a_connection_that_goes_silent_ends_the_attempt(
     assert set(working.keepalive) == {True}
 
     patch = request.getfixturevalue("monkeypatch").setattr
-    for module in ("connection", "source", "sink"):
+    for module in ("connection", "consumer", "publisher", "source"):
         patch(f"plugins.rabbitmq.{module}.RESPONSE_TIMEOUT", DEADLINE)
     patch("plugins.redis.connection.SOCKET_TIMEOUT", DEADLINE)
     patch("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 1000 * DEADLINE)

@@ -540,22 +540,18 @@ RABBITMQ = ROOT / ".venv-rabbitmq"
 
 
 @contextlib.contextmanager
-def run_rabbitmq(folder: Path, *settings: str, port: int = 0) -> Iterator[str]:
-    """RabbitMQ 4. Yields its URL. The user guest has the password guest. `settings`: lines of rabbitmq.conf."""
+def run_rabbitmq(folder: Path, *, port: int = 0) -> Iterator[str]:
+    """RabbitMQ 4. Yields its URL. The user guest has the password guest."""
     if not RABBITMQ.exists():
         pytest.skip("RabbitMQ is not installed: run `make servers`")
     port = port or reserve_ports(3)
     (folder / "enabled_plugins").write_text("[].")
     (folder / "rabbitmq.conf").write_text(
         f"listeners.tcp.1 = 127.0.0.1:{port}\nloopback_users = none\nlog.console = false\n"
-        "vm_memory_high_watermark.absolute = 512MB\ndisk_free_limit.absolute = 50MB\n" + "\n".join(settings) + "\n"
+        "vm_memory_high_watermark.absolute = 512MB\ndisk_free_limit.absolute = 50MB\n"
     )
     environment = {
-        **os.environ,
-        "HOME": str(folder),
-        "PATH": f"{RABBITMQ / 'bin'}:{os.environ['PATH']}",
-        "ERL_EPMD_ADDRESS": "127.0.0.1",
-        "ERL_EPMD_PORT": str(port + 2),
+        **_build_erlang_environment(folder, port),
         "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf"),
         "RABBITMQ_CONF_ENV_FILE": "/dev/null",
         "RABBITMQ_DIST_PORT": str(port + 1),
@@ -583,9 +579,33 @@ def run_rabbitmq(folder: Path, *settings: str, port: int = 0) -> Iterator[str]:
 
 
 @pytest.fixture(scope="session")
-def rabbitmq(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with run_rabbitmq(tmp_path_factory.mktemp("rabbitmq")) as url:
+def rabbitmq_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("rabbitmq")
+
+
+@pytest.fixture(scope="session")
+def rabbitmq(rabbitmq_folder: Path) -> Iterator[str]:
+    with run_rabbitmq(rabbitmq_folder) as url:
         yield url
+
+
+@pytest.fixture(scope="session")
+def rabbitmqctl(rabbitmq: str, rabbitmq_folder: Path) -> Callable[..., str]:
+    """Runs the server's own command line on the server of the fixture `rabbitmq`, and returns its output."""
+    port = int(rabbitmq.rpartition(":")[2])
+    command = [find_program("rabbitmqctl", str(RABBITMQ / "bin")), "--quiet", "--node", f"t{port}@localhost"]
+    environment = _build_erlang_environment(rabbitmq_folder, port)
+    return lambda *words: subprocess.check_output([*command, *words], env=environment, text=True)
+
+
+def _build_erlang_environment(folder: Path, port: int) -> dict[str, str]:
+    return {
+        **os.environ,
+        "HOME": str(folder),
+        "PATH": f"{RABBITMQ / 'bin'}:{os.environ['PATH']}",
+        "ERL_EPMD_ADDRESS": "127.0.0.1",
+        "ERL_EPMD_PORT": str(port + 2),
+    }
 
 
 # ---- Redis

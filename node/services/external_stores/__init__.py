@@ -4,9 +4,10 @@
     mirror    which tasks are written when, and the comparison for `collect cluster verify`
     sql       the rows in MySQL, MariaDB or PostgreSQL
     mongodb   the rows with their details, as documents
-    rabbitmq  tasks from a queue, events to an exchange
+    rabbitmq  what the two users of RabbitMQ share
+    intake    tasks from a queue
+    events    events to an exchange
     service   keeps each store connected, and reports outages
 
-The mesh never waits for a store, and keeps no queue on disk for it: the ledgers hold all that a mirror needs. The
-design has a folder `intake` for the queue. It is here, because it shares the handling of outages with the mirrors.
+The mesh never waits for a store, and keeps no queue on disk for it: the ledgers hold all that a mirror needs.
 """

@@ -12,7 +12,7 @@ from collect_node.plugin.testing import make_context
 from plugins.rabbitmq.sink import RabbitSink
 from plugins.rabbitmq.source import RabbitSource
 from plugins.shared.network.net import NetworkRules
-from tests.plugins.queues import ScratchQueue
+from tests.plugins.queues import BINARY_ID, ScratchQueue
 from tests.plugins.sample_data import make_request
 
 CONTEXT = CollectContext(request=make_request(mode="incremental"), shard=ShardPlan(key="0"))
@@ -105,3 +105,20 @@ async def test_the_routing_key_may_come_from_the_record(rabbitmq: str) -> None:
     await sink.write(Batch(stream="", records=[good], start=None, end=1))
     await sink.shutdown()
     assert queue.peek_messages() == [good]
+
+
+@pytest.mark.core
+async def test_a_stream_is_refused(rabbitmq: str) -> None:
+    stream = ScratchQueue(rabbitmq, {"x-queue-type": "stream"})
+    await stream.put([{"id": 1}])
+    with pytest.raises(Permanent, match="is a RabbitMQ stream"):
+        await consume_queue(stream)
+
+
+async def test_odd_properties_stop_nothing(rabbitmq: str) -> None:
+    queue = ScratchQueue(rabbitmq)
+    await queue.put_odd({"a": 1})
+    await queue.put([{"a": 2}], message_id="größe")
+    batches = await consume_queue(queue, properties={"id": "message_id"})
+    records = [record for batch in batches for record in batch.records]
+    assert records == [{"a": 1, "id": repr(BINARY_ID)[2:-1]}, {"a": 2, "id": "größe"}]
