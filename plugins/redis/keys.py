@@ -6,9 +6,9 @@ least once. While the database grows or shrinks, it may be found twice.
 A cursor holds only for the server process that gave it; see `scans`. If that process changes, the node discards the run
 and starts it again, unless a sink would then get rows twice. So a position also tells the process:
 
-    +CURSOR         the process that the plan names. Nodes of the previous version can read this form too
+    +CURSOR         the process that the plan names
     CURSOR@RUN_ID   another process, because the server restarted between the plan and the first page
-    CURSOR          unknown, because an earlier version has stored it
+    CURSOR          an unknown process, so the scan cannot continue
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -106,17 +106,9 @@ class RedisSource(RedisBaseSource[RedisKeysOptions]):
             return 0
 
         position = str(context.resume)
-        cursor, has_run_id, run_id = position.partition("@")
+        cursor, _, run_id = position.partition("@")
         if position.startswith("+"):
             run_id = _get_planned_run_id(context.shard)
-        elif not has_run_id and not context.shard.restarts:
-            # An earlier version began this run, and starting again might store rows twice.
-            self.context.warn(
-                f"the scan continues from before the upgrade; if {self._connection.server} has restarted or failed "
-                "over since the run began, keys may be missing, so start a new run"
-            )
-            return int(cursor)
-
         if not run_id or run_id != process.run_id:
             raise self._build_restart_error(context.shard, process)
         return int(cursor)
