@@ -927,6 +927,12 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
                     code=error.code,
                 ) from None
 
+    async def ensure_replica_identities(self, schema: str | None, names: Sequence[str]) -> None:
+        """A publication of all tables, or of a schema, includes each new table."""
+        quoted = [self._db.quote_table(schema, name) for name in names]
+        for (table,) in await self._db.fetch_rows(_LACKING_IDENTITIES, quoted):
+            await self.execute_exclusive(f"ALTER TABLE {table} REPLICA IDENTITY FULL")
+
     async def ensure_state_schema(self) -> None:
         """Even with IF NOT EXISTS, the statement needs the privilege to create schemas."""
         if not await self._db.fetch_rows(f"SELECT 1 FROM pg_namespace WHERE nspname = '{STATE_SCHEMA}'"):
@@ -1296,6 +1302,13 @@ SELECT quote_ident(conname) FROM pg_constraint WHERE conrelid = {PLACEHOLDER}::t
 _EXISTING_TABLES = StableStatement(
     f"SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name WHERE to_regclass(name) IS NOT NULL"
 )
+_LACKING_IDENTITIES = StableStatement(f"""
+SELECT name FROM unnest({PLACEHOLDER}::text[]) AS name JOIN pg_class AS t ON t.oid = to_regclass(name)
+WHERE relreplident = 'd' AND pg_has_role(relowner, 'USAGE')
+  AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND indisprimary)
+  AND (EXISTS (SELECT FROM pg_publication WHERE puballtables) OR EXISTS (
+    SELECT FROM pg_depend WHERE classid = to_regclass('pg_catalog.pg_publication_namespace')
+       AND refclassid = 'pg_namespace'::regclass AND refobjid = relnamespace))""")
 _IS_VIEW = StableStatement(f"SELECT FROM pg_class WHERE oid = to_regclass({PLACEHOLDER}::text) AND relkind = 'v'")
 _PLAIN_TABLES = StableStatement(f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)

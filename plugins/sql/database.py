@@ -974,6 +974,9 @@ class DatabaseEditor(DatabaseRole[D_co]):
     The catalogue describes that column only as `TableSchema.hidden_key`.
     """
 
+    async def ensure_replica_identities(self, schema: str | None, names: Sequence[str]) -> None:
+        """Allow UPDATE and DELETE on tables without a primary key that the sink has created, if they are replicated."""
+
     async def create_schema(self, schema: str) -> None:
         """Create a schema if it is missing. Others may do so at the same moment. Needs a `default_schema`."""
         raise NotImplementedError

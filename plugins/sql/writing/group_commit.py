@@ -864,9 +864,7 @@ class GroupCommit:
                 wanted = load.schemas
                 await db.execute(wanted.build_create_table(name, wanted.columns, wanted.key, if_missing=False))
                 self._created.add(name)
-        for name, load in missing.items():
-            if load.schemas.scope and not load.schemas.key:
-                await SchemaManager(db, load.schemas.context).index_scopes(name)
+        await self._prepare_keyless_tables({name: load for name, load in missing.items() if not load.schemas.key})
 
         if db.transactional_ddl:
             tables = await db.catalog.describe_tables(self.schema, list(missing))
@@ -875,6 +873,14 @@ class GroupCommit:
                 load.schemas.table = tables[name]
                 await load.prepare_writes()
         return db.transactional_ddl
+
+    async def _prepare_keyless_tables(self, loads: Mapping[str, _Load]) -> None:
+        """Give new tables without a key, by name, what is needed to delete their rows."""
+        if loads:
+            await self.db.editor.ensure_replica_identities(self.schema, list(loads))
+        for name, load in loads.items():
+            if load.schemas.scope:
+                await SchemaManager(self.db, load.schemas.context).index_scopes(name)
 
     async def _write_rows(self, loads: list[_Load]) -> list[_Load]:
         """Return the loads that were written. Raises the error of the first row that the database refuses."""

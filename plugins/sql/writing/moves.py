@@ -94,8 +94,27 @@ class RowMover:
             await delete_together(self.db, postponed[step])
 
         for move in moves:
+            if move.replaces and move.staging and not (move.key or move.is_empty):
+                await self._refuse_routed_rows(move)
             if move.filled_columns and not move.key:  # with a key, the rows were updated in place
                 self.schemas.context.warn(explain_lost_values(f"table {move.name}", move.filled_columns))
+
+    async def _refuse_routed_rows(self, move: TableMove) -> None:
+        """Raise Permanent if a trigger or a rule has put the rows into tables that inherit from the table.
+
+        No rows are deleted there, so each replacement would add its rows to those of the last.
+        """
+        table = await self.schemas.describe_table(move.name)
+        if table is None or not table.inherited:
+            return
+        only = await self.schemas.quote_only(move.name)
+        lacks_rows = f"SELECT (SELECT count(*) FROM {only}) < (SELECT count(*) {move.staged.text})"
+        if (await self.db.fetch_rows(lacks_rows, *move.staged.values))[0][0]:
+            raise Permanent(
+                f"table {move.name}: its rows go into the tables that inherit from it, where they cannot be replaced",
+                code="refused",
+                remedy="use declarative partitioning, or an incremental task that appends",
+            )
 
     async def restore_values(self, move: TableMove) -> None:
         """Give the moved rows their staged values again, if they have a key. An upsert would fire INSERT triggers."""

@@ -281,6 +281,8 @@ class SchemaManager:
                 if before_change:
                     await before_change()
                 await self._create_table(name, columns, key)
+                if not key:
+                    await db.editor.ensure_replica_identities(self.schema, [name])
                 return True
 
             async with db.editor.lock_definition(quoted_name):
@@ -448,6 +450,7 @@ class SchemaManager:
             return [] if table.indexes else [index]
 
         await self._apply_ddl(name, plan_ddl)
+        await self._db.editor.ensure_replica_identities(self.schema, [name])
 
     async def _try_primary_key(self, name: str, statement: str) -> TableSchema | None:
         """Execute a statement that gives a key table a primary key, which the server may demand. Returns the table.
