@@ -17,6 +17,7 @@ from plugins.mongodb.connection import Collection
 from plugins.mongodb.copies import list_bson_forms
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.scopes import TASKS
+from plugins.mongodb.secondaries import Reader
 from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,
     RowCheck,
@@ -63,7 +64,7 @@ class CollectionMarks:
         stored_value = None
         if states[:1] == ["changed"]:
             stored_value = await find_present_maximum(
-                collection, self._match_key(marks[0]), marks[0].field, time.time()
+                Reader(collection), self._match_key(marks[0]), marks[0].field, time.time()
             )
 
         has_other_writer = await verify.has_other_writer(collection, self.task)

@@ -30,7 +30,7 @@ class Reader(NamedTuple):
     @property
     def cluster_time(self) -> str:
         """The time of the newest state that was read; "" without a session."""
-        return format_cluster_time(self.session and self.session.operation_time)
+        return format_cluster_time(self.session.operation_time if self.session else None)
 
 
 def may_read_secondary(collection: Collection) -> bool:

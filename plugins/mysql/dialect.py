@@ -827,7 +827,9 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         """
         source = self._db.quote_table(*table)
         columns = {column.name: column for column in described}
-        hidden_key = "" if table in self.written_keys else await find_hidden_key(self._db, shown, columns)
+        hidden_key = ""
+        if table not in self.written_keys:
+            hidden_key = await find_hidden_key(self._db, shown, columns, is_sink=bool(self._db.settings.target))
         columns.pop(hidden_key, None)
         periods = await find_hidden_periods(self._db, table, shown, columns) if self._db.is_mariadb else set()
         names = [name for name, *_ in shown if name != hidden_key and name not in periods]

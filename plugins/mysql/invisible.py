@@ -23,20 +23,21 @@ WHERE table_schema = coalesce({PLACEHOLDER}, DATABASE()) AND table_name = {PLACE
   AND generation_expression IN ('ROW START', 'ROW END')"""  # noqa: S608 -- constants
 
 
-async def find_hidden_key(db: Database, shown: Sequence[Row], visible: Container[str]) -> str:
+async def find_hidden_key(db: Database, shown: Sequence[Row], visible: Container[str], *, is_sink: bool) -> str:
     """Return the column of a primary key that the description of a table leaves out, or "".
 
     Args:
         db: The connection.
         shown: The rows of SHOW FULL COLUMNS.
         visible: The names of the columns of `SELECT *`.
+        is_sink: Whether the connection is that of a sink.
 
     """
     key = [name for name, _, _, _, role, *_ in shown if role == "PRI"]
     if key == [ROW_KEY]:
         return ROW_KEY
     may_be_generated = key == [GENERATED_KEY] and GENERATED_KEY not in visible
-    if may_be_generated and db.settings.target and await db.fetch_rows(_GENERATES_KEYS):
+    if may_be_generated and is_sink and await db.fetch_rows(_GENERATES_KEYS):
         return GENERATED_KEY
     return ""
 

@@ -52,7 +52,7 @@ class CopiedProperties(Basic.Properties):
             setattr(self, name, getattr(original, name))
 
         entries = [data for key, _, data in _split_table(self._encoded.get("headers", b"")) if key not in headers]
-        added = {key: value for key, value in headers.items() if value is not None}
+        added: FieldTable = {key: value for key, value in headers.items() if value is not None}
         table = b"".join(entries) + encode.field_table(added)[_SIZE_BYTES:]
         self._encoded["headers"] = len(table).to_bytes(_SIZE_BYTES) + table
         self.headers = added

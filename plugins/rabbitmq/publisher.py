@@ -9,7 +9,7 @@ deliver them once for each attempt. Therefore the time of an alarm does not coun
 import asyncio
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from collect_node._plugin.context import Network
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, RabbitOptions
@@ -78,7 +78,7 @@ class Publisher:
     async def close(self) -> None:
         await self._rabbit.close()
 
-    async def _wait_for_answers(self, answers: "asyncio.Future[list[object]]") -> None:
+    async def _wait_for_answers(self, answers: "asyncio.Future[Any]") -> None:
         deadline = time.monotonic() + RESPONSE_TIMEOUT
         while True:
             await asyncio.wait([answers], timeout=min(ALARM_CHECK_INTERVAL, RESPONSE_TIMEOUT))
