@@ -680,7 +680,7 @@ SEARCH_METHODS = {
 }  # fmt: skip
 FOREIGN_PHRASES = {
     " does not exist", "certificate verify failed", "verify failed", "no such table",
-    "out of range", "value in", "zero date", "Connect to ",
+    "out of range", "value in", "zero date", "Connect to ", " is larger than ",
 }  # fmt: skip
 """These are searched in the messages of a database or a library. Some message of ours happens to have them too."""
 

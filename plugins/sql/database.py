@@ -505,10 +505,6 @@ class Database(abc.ABC):
         schema, name = self.locate_table(schema, name)
         return self.quote_name(schema, name) if schema else self.quote_name(name)
 
-    def choose_null_test(self, column: Column) -> str:
-        """Return `null_test`, or the plain test for bytes, because MySQL has no other one for a vector."""
-        return "IS NULL" if column.kind == "binary" else self.null_test
-
     def quote_columns(self, names: Iterable[str]) -> str:
         return ", ".join(map(self.quote_name, names))
 
@@ -827,6 +823,10 @@ class DatabaseReader(DatabaseRole[D_co]):
     def bind_value(self, column: Column, value: Any) -> tuple[str, Any]:
         """Return the SQL and the parameter that stand for a JSON value when it is compared with `column`."""
 
+    def choose_null_test(self, column: Column) -> str:
+        """Return `Database.null_test`, or the plain test for bytes, because MySQL has no other one for a vector."""
+        return "IS NULL" if column.kind == "binary" else self._db.null_test
+
     def build_sort_key(self, column: Column) -> SortKey:
         """Describe how to page by this column. Dialects override this for types whose JSON values do not serve."""
         return SortKey(
@@ -1144,7 +1144,7 @@ class DatabaseWriter(DatabaseRole[D_co]):
 
     def _match_value(self, column: Column, value: Any) -> SqlCondition:
         if value is None:
-            return SqlCondition(f"{column.quoted} {self._db.choose_null_test(column)}")
+            return SqlCondition(f"{column.quoted} {self._db.reader.choose_null_test(column)}")
         placeholder, parameter = self.bind_encoded(column, value)
         return SqlCondition(f"{column.quoted} = {placeholder}", (parameter,))
 

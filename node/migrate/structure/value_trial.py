@@ -108,7 +108,7 @@ class ColumnTrial:
         given = self.column.field
         name = self.column.quoted
         if given.nullable and not self.target.nullable:
-            yield f"{name} {source.choose_null_test(self.column)}"
+            yield f"{name} {source.reader.choose_null_test(self.column)}"
         if choose_value_change(source, self._sink, given, self.target):
             yield EVERY_ROW.text
         if given.native == self.target.native or given.type == types.NULL:

@@ -37,7 +37,7 @@ async def find_backfilled_columns(
 async def _has_earlier_value(db: Database, table: Relation, column: Column, since: Since) -> bool | None:
     """Check whether a row that the run does not read has a value in the column. None: that is too costly to learn."""
     cursor = table.get_column(since.field)
-    is_null = db.choose_null_test(column)
+    is_null = db.reader.choose_null_test(column)
     searched = f"SELECT {cursor.quoted}, {column.quoted} {is_null} AS collect_is_null FROM {table.source}"
     filled = f"FROM ({searched} LIMIT {MAX_SEARCHED_ROWS}) AS {ALIAS} WHERE NOT collect_is_null"
     if since.keyed:  # each run reads the rows without a cursor value again
