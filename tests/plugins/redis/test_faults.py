@@ -241,9 +241,10 @@ async def test_a_scan_continues_while_the_process_is_the_same(server: Server) ->
 
 
 @pytest.mark.core
-async def test_a_position_of_an_earlier_version_opens(server: Server) -> None:
-    cursor, stored = server.client.scan(0, count=50)
-    assert sorted(stored + list_keys(await scan_pages(server.url, ShardPlan(key="0"), str(cursor)))) == KEYS
+async def test_a_scan_stops_at_a_position_that_names_no_process(server: Server) -> None:
+    cursor, _ = server.client.scan(0, count=50)
+    with pytest.raises(Permanent, match="start a new run"):
+        await scan_pages(server.url, ShardPlan(key="0"), str(cursor))
     with pytest.raises(Permanent) as caught:
         await scan_pages(server.url, await plan_scan(server.url), str(cursor))
     assert caught.value.code == "snapshot-lost", "a run that can be discarded starts again"
