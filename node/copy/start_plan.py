@@ -170,7 +170,9 @@ def _list_warnings(call: CopyCall, starts: dict[str, TableStart]) -> list[str]:
         saved = stream.saved
         # A bookmark without a cursor only lists the files that were read. These may have had no rows, so that an
         # empty table is no loss. `saved` is None if the cursor was in the state folder.
-        if start.reason is StartReason.COPY_GONE and (saved is None or saved.cursor is not None):
+        had_rows = saved is None or saved.cursor is not None
+        # A queue gives nothing again, and the table into which it is drained is often emptied between two calls.
+        if start.reason is StartReason.COPY_GONE and had_rows and call.is_replayable:
             place = describe_sink(stream.sinks[0].table)
             warnings.append(f"the earlier copy in {place} was gone, so all rows were copied again")
         if start.reason is StartReason.GIVEN_START:

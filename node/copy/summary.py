@@ -125,11 +125,18 @@ class CopySummary:
         """Write the rejected records to their file, and name that in the result."""
         job = self._call.job
         self.dead_letters = letters = [*self._call.earlier_letters, *self._call.node.open_task().list_dead_letters()]
-        if letters:
-            replace_file(job.letters_file, msgspec.json.Encoder().encode_lines(letters))
-            self._call.result.dead_letters_file = str(job.letters_file)
+        lines = list(map(msgspec.json.encode, letters))
+        if not self._call.is_replayable and job.letters_file.exists():
+            # The file may have the only copy of a message, and a call that starts over no longer knows its letter.
+            known = set(lines)
+            lines = [line for line in job.letters_file.read_bytes().splitlines() if line not in known] + lines
+
+        if lines:
+            replace_file(job.letters_file, b"\n".join([*lines, b""]))
         else:
             job.letters_file.unlink(missing_ok=True)
+        if letters:
+            self._call.result.dead_letters_file = str(job.letters_file)
 
     async def note_differences(self, task: Task) -> None:
         """Add to the result what the destinations lack besides rows, such as views, indexes and exact types.
@@ -255,7 +262,8 @@ class CopySummary:
         job = self._call.job
         rejected_now = task.run.records.dead if task.run else 0
         if self._call.has_cursors_in_sink:
-            file = str(job.letters_file) if len(letters) > rejected_now else ""
+            has_earlier_letters = len(letters) > rejected_now or not self._call.is_replayable
+            file = str(job.letters_file) if has_earlier_letters and job.letters_file.exists() else ""
             self._call.result.warnings += describe_earlier_rejections(
                 self._call.streams, file, is_replayable=self._call.is_replayable
             )

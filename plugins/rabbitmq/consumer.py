@@ -93,13 +93,19 @@ class Consumer:
         is_worth_round_trips = not self.prefetch / 2 < prefetch < self.prefetch * 2
         self._wanted_prefetch = prefetch if is_worth_round_trips else self.prefetch
         if is_worth_round_trips:
-            await self.extend(prefetch)
+            await self._renew_subscription(prefetch)
 
     async def extend(self, count: int) -> None:
-        """If the prefetch is used up, let the server send this many messages more, and keep that as the prefetch."""
+        """Let the server send this many messages more, once the prefetch is used up. The limit rises if it must."""
+        if self._subscription is not None and not self._subscription.credit:
+            self._last_tag = max(self._last_tag, self._arrived_tag + count)
+        await self._renew_subscription(count)
+
+    async def _renew_subscription(self, prefetch: int) -> None:
+        """Subscribe again with this prefetch, if the present one is used up."""
         async with self._changing:
             if self._subscription is not None and not self._subscription.credit:
-                self._wanted_prefetch = count
+                self._wanted_prefetch = prefetch
                 await self._unsubscribe()
                 await self._subscribe()
 

@@ -8,7 +8,7 @@ deliver them once for each attempt. Therefore the time of an alarm does not coun
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from collect_node._plugin.context import Network
@@ -47,7 +47,9 @@ class Publisher:
 
     """
 
-    def __init__(self, options: RabbitOptions, network: Network | None = None, *, on_alarm: Callable[[], None]) -> None:
+    def __init__(
+        self, options: RabbitOptions, network: Network | None = None, *, on_alarm: Callable[[], Awaitable[None]]
+    ) -> None:
         self._rabbit = RabbitConnection(options, network)
         self._on_alarm = on_alarm
         self._connecting = asyncio.Lock()
@@ -85,7 +87,7 @@ class Publisher:
             if answers.done():
                 return
             if await self._rabbit.is_blocked():
-                self._on_alarm()
+                await self._on_alarm()
                 deadline = time.monotonic() + RESPONSE_TIMEOUT
             elif time.monotonic() >= deadline:
                 raise TimeoutError

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from typing import Annotated
 
 from collect_node._plugin.exact_json import to_json
+from collect_node._plugin.faults import WAITING, Fault
 from collect_node._plugin.options import about
 from collect_node._plugin.runs import encode_position
 from collect_node.plugin import AppendSink, Batch, Checkpoint, PluginContext, Record, RecordError, SinkContext
@@ -31,6 +32,8 @@ FULL_QUEUE_TIMEOUT = 30.0
 """Seconds for which a queue may refuse one message, before the attempt fails."""
 MIN_FULL_QUEUE_DELAY = 0.1
 """Seconds before a refused message is sent again. The delay doubles, because other queues get it each time."""
+FULL_QUEUE_ALERT_DELAY = 3.0
+"""The delay from which the user is told. Shorter waits are usual while a consumer keeps up."""
 
 _TOO_LARGE = re.compile(r"message size \d+ is larger than (?:configured )?max size (\d+)")
 
@@ -58,7 +61,8 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._publisher = Publisher(context.options, context.network, on_alarm=self._warn_of_alarm)
+        self._publisher = Publisher(context.options, context.network, on_alarm=lambda: self._report_wait(ALARM))
+        self._open_alerts: set[str] = set()
         self._window = MAX_UNCONFIRMED
         """How many messages are published together. It is 1 after a refusal, and doubles with each success."""
         self._max_bytes = math.inf
@@ -88,6 +92,9 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
                 raise RecordError(batch.records[done], reason, code="too-large")
             with translate_amqp_errors(self.options):
                 done += await self._publish_next(messages, done)
+
+        while self._open_alerts:
+            await self.context.alert(self._open_alerts.pop(), resolved=True)
 
     async def check_batch(self, batch: Batch) -> None:
         for record in batch.records:
@@ -128,6 +135,8 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
             delay *= 2
             if not is_refusal(error) or time.monotonic() + delay > deadline:
                 raise error
+            if delay > FULL_QUEUE_ALERT_DELAY:
+                await self._report_wait("a queue is full, and refuses its messages")
 
     def _choose_messages(self, messages: Sequence[Message], start: int) -> Sequence[Message]:
         """Choose the messages to publish together. Only the first may be large.
@@ -145,8 +154,11 @@ class RabbitSink(AppendSink[RabbitSinkOptions]):
         properties = Basic.Properties(content_type="application/json", delivery_mode=PERSISTENT, message_id=message_id)
         return Message(self.options.exchange, self._build_routing_key(record), to_json(record), properties)
 
-    def _warn_of_alarm(self) -> None:
-        self.context.warn(f"the sink has had to wait: {ALARM}")
+    async def _report_wait(self, cause: str) -> None:
+        """Open an alert, which lasts until the batch is written. A command prints it at once."""
+        text = f"the sink waits: {cause}"
+        self._open_alerts.add(text)
+        await self.context.alert(text, recurring=True, fault=Fault(cause=WAITING))
 
     def _build_routing_key(self, record: Record) -> str:
         """Raise RecordError if the record lacks a field of the routing key."""

@@ -82,7 +82,11 @@ class RabbitSourceOptions(RabbitOptions, kw_only=True):
     format: MessageFormat = "json"
     properties: Annotated[
         dict[str, MessageProperty],
-        about("Fields that are filled from the properties of the message.", {"id": "message_id"}),
+        about(
+            "Fields that are filled from the properties of the message: `message_id`, `correlation_id`, "
+            "`message_type`, `timestamp`, `headers`, `exchange` or `routing_key`.",
+            {"id": "message_id"},
+        ),
     ] = msgspec.field(default_factory=dict)
     idle_timeout: Idle = 5.0
     limit: Annotated[
@@ -197,11 +201,15 @@ class RabbitSource(Source[RabbitSourceOptions]):
         return messages
 
     async def _take_redeliveries(self, consumer: Consumer, first: "DeliveredMessage") -> "list[DeliveredMessage]":
-        """Return all redeliveries of a quorum queue in their original order, and possibly the message after them."""
+        """Return all redeliveries of a quorum queue in their original order, and possibly the message after them.
+
+        This may exceed `limit`, because the oldest message may be the last of them.
+        """
+        step = min(REDELIVERY_STEP, self.options.limit or REDELIVERY_STEP)
         messages = [first]
         while messages[-1].redelivered:
             if not consumer.waiting:
-                await consumer.extend(max(1, min(REDELIVERY_STEP, MAX_UNACKED_BYTES // (len(messages[-1].body) + 1))))
+                await consumer.extend(max(1, min(step, MAX_UNACKED_BYTES // (len(messages[-1].body) + 1))))
             if (message := await self._take_message(consumer, REDELIVERY_TIMEOUT)) is None:
                 break
             messages.append(message)
@@ -309,6 +317,6 @@ def _choose_prefetch(current: int, messages: "Sequence[DeliveredMessage]", *, se
     return max(1, int(min(by_size, by_time, highest, MAX_PREFETCH)))
 
 
-def _give_up_on_alarm() -> NoReturn:
+async def _give_up_on_alarm() -> NoReturn:
     """End the wait of a publisher, because taking messages may be what ends the alarm."""
     raise Retryable(ALARM, code="busy")

@@ -17,9 +17,9 @@ from node.config.stores import StoreConfig
 from node.logs import get_logger
 from node.runtime.events import StreamEvent, expand_task_ids
 from node.service import ServiceHost
-from node.services.external_stores.rabbitmq import build_options, run_until_one_ends
+from node.services.external_stores.rabbitmq import build_options, create_publisher, run_until_one_ends
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, translate_amqp_errors
-from plugins.rabbitmq.publisher import ALARM, MAX_UNCONFIRMED, PERSISTENT, Message, Publisher, is_refusal
+from plugins.rabbitmq.publisher import MAX_UNCONFIRMED, PERSISTENT, Message, Publisher, is_refusal
 
 EVENTS = "collect.events"
 
@@ -49,7 +49,7 @@ class EventPublisher:
     async def serve(self, on_success: Callable[[], None], on_failure: Callable[[str], None]) -> None:
         """Work until the connection fails. Raises CollectError. `on_failure` gets the reason of a wait."""
         options = build_options(self._config)
-        publisher = Publisher(options, on_alarm=lambda: on_failure(ALARM))
+        publisher = create_publisher(options, on_failure)
         try:
             with translate_amqp_errors(options):
                 channel = await publisher.get_channel()

@@ -27,12 +27,12 @@ from node.calls import SubmitTaskFile
 from node.config.stores import StoreConfig
 from node.problems import Refused, build_refusal
 from node.service import ServiceHost
-from node.services.external_stores.rabbitmq import build_options, run_until_one_ends
+from node.services.external_stores.rabbitmq import build_options, create_publisher, run_until_one_ends
 from node.spec.check import parse_json
 from node.spec.toml import parse_toml
 from plugins.rabbitmq.connection import RESPONSE_TIMEOUT, RabbitConnection, translate_amqp_errors
 from plugins.rabbitmq.properties import CopiedProperties
-from plugins.rabbitmq.publisher import ALARM, PERSISTENT, Message, Publisher, is_refusal
+from plugins.rabbitmq.publisher import PERSISTENT, Message, Publisher, is_refusal
 from plugins.rabbitmq.redelivery import CAUTIOUS_AT_RETURNS, MOVE_AT_RETURNS, build_copy, count_returns
 
 TASKS = "collect.tasks"
@@ -60,7 +60,7 @@ class TaskIntake:
         """Work until the connection fails. Raises CollectError. `on_failure` gets the reason of a wait."""
         options = build_options(self._config)
         rabbit = RabbitConnection(options)
-        publisher = Publisher(options, on_alarm=lambda: on_failure(ALARM))
+        publisher = create_publisher(options, on_failure)
         arrived = asyncio.Queue[DeliveredMessage]()
 
         async def take_messages() -> None:
@@ -147,8 +147,9 @@ def _is_temporary(refusal: Refused) -> bool:
 def _parse_task(message: DeliveredMessage) -> Any:
     if len(message.body) > MAX_BODY:
         raise build_refusal(413, "too-large", f"the message has more than {MAX_BODY} bytes; send one task at a time")
+    media_type = (message.header.properties.content_type or "").partition(";")[0].strip().lower()
     try:
-        return (parse_toml if message.header.properties.content_type == TOML else parse_json)(message.body)
+        return (parse_toml if media_type == TOML else parse_json)(message.body)
     except ValueError as error:
         raise build_refusal(400, "malformed", f"the message is {error}") from None
 

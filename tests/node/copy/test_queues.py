@@ -115,6 +115,21 @@ def test_a_sink_keeps_the_messages_of_all_calls(queue: Queue, arguments: list[st
     assert (read_ids(stored), queue.list_waiting_ids()) == ([*IDS, 4], [])
 
 
+@pytest.mark.core("redis-list")
+def test_a_rejected_message_outlasts_an_emptied_table(queue: Queue) -> None:
+    arguments = queue.list_arguments("out.db", "--sink-table", "messages", "--key", "id", "--output", "json")
+    for message in ("first", {"id": 4}, "second", "third"):
+        queue.put([message])
+        result = json.loads(run_copy(*arguments).stdout)
+        assert "copied again" not in str(result)
+        if message != "second":
+            with contextlib.closing(sqlite3.connect("out.db")) as db, db:
+                db.execute("DELETE FROM messages")
+
+    letters = Path(result["dead_letters_file"]).read_text()
+    assert [letters.count(text) for text in ("first", "second", "third")] == [1, 1, 1]
+
+
 @pytest.mark.parametrize("has_task_file", [False, True])
 def test_standard_output_consumes_a_queue_only_with_yes(queue: Queue, *, has_task_file: bool) -> None:
     arguments = [queue.write_task("-")] if has_task_file else queue.list_arguments("-")

@@ -104,6 +104,21 @@ async def test_a_sink_that_upserts_gets_the_messages_in_their_order_after_failur
     assert (last_copies[::-1], run.letters, run.warnings) == (list(range(2500)), [], [])
 
 
+@pytest.mark.core("7")
+@pytest.mark.parametrize("limit", [1, 7, 30])
+async def test_a_limit_below_the_redeliveries_keeps_their_order(rabbitmq, limit):
+    queue = await fill_queue(rabbitmq, 30)
+    assert not await Run(queue).attempt(lambda _: True)
+    await queue.put([{"id": number} for number in range(30, 60)])
+    run = Run(queue, upserts_by=["id"], limit=limit)
+    await run.fail(4)
+    while await queue.count_messages():
+        assert await run.attempt()
+
+    last_copies = list(dict.fromkeys(reversed(run.ids)))
+    assert (last_copies[::-1], run.letters) == (list(range(60)), [])
+
+
 async def test_a_classic_queue_keeps_the_order_in_any_outage(rabbitmq):
     run = Run(await fill_queue(rabbitmq, 5, {}), upserts_by=["id"])
     await run.fail(MORE_THAN_THE_LIMIT)

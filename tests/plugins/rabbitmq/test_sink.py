@@ -17,9 +17,12 @@ ROWS = [{"id": number} for number in range(600)]
 
 
 @contextlib.asynccontextmanager
-async def open_sink(url, warn=print, **options):
+async def open_sink(url, on_alert=print, **options):
+    async def alert(text, *, resolved=False, **_):
+        on_alert("resolved" if resolved else text)
+
     sink = RabbitSink()
-    await sink.initialize(msgspec.structs.replace(make_context(RabbitSink.Options(url=url, **options)), warn=warn))
+    await sink.initialize(msgspec.structs.replace(make_context(RabbitSink.Options(url=url, **options)), alert=alert))
     await sink.open(SinkContext(task="t", run="r", shard="0"))
     try:
         yield sink
@@ -83,17 +86,18 @@ async def test_a_queue_that_stays_full_fails_the_attempt(rabbitmq, monkeypatch):
 @pytest.mark.core
 async def test_an_alarm_is_waited_out_and_doubles_no_row(rabbitmq, rabbitmqctl, monkeypatch):
     queue = ScratchQueue(rabbitmq)
-    warnings = []
+    alerts = []
     monkeypatch.setattr("plugins.rabbitmq.publisher.ALARM_CHECK_INTERVAL", 0.1)
-    async with open_sink(rabbitmq, warnings.append, routing_key=queue.name) as sink:
+    async with open_sink(rabbitmq, alerts.append, routing_key=queue.name) as sink:
         with raise_memory_alarm(rabbitmqctl), monkeypatch.context() as patch:
             writing = asyncio.create_task(write_rows(sink, ROWS))
-            await wait_until(lambda: warnings)
+            await wait_until(lambda: alerts)
             patch.setattr("plugins.rabbitmq.publisher.RESPONSE_TIMEOUT", 0.1)
-            await wait_until(lambda: len(warnings) >= 10 or writing.done())
+            await wait_until(lambda: len(alerts) >= 10 or writing.done())
             patch.undo()
-            seen = len(warnings)
-            await wait_until(lambda: len(warnings) > seen or writing.done())
+            seen = len(alerts)
+            await wait_until(lambda: len(alerts) > seen or writing.done())
         assert await writing == []
-    assert "low on memory or disk space" in warnings[0]
+    assert "low on memory or disk space" in alerts[0]
+    assert alerts[-1] == "resolved"
     assert queue.peek_messages() == ROWS

@@ -204,7 +204,9 @@ async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tm
             await wait_for_task(client, (await client.submit_task(SMALL_TASK)).id)
             await put(json.dumps(SMALL_TASK).encode(), message_id="1")
             await put(json.dumps({**SMALL_TASK, "priority": 77}).encode(), message_id="2")
-            await put(b'source.plugin = "bench"\nsink.plugin = "discard"', content_type="application/toml")
+            await put(
+                b'source.plugin = "bench"\nsink.plugin = "discard"', content_type="application/toml; charset=utf-8"
+            )
             relay.open = True
             await poll_in_thread(lambda: len(succeeded()) >= 3)
             assert len((await client.list_tasks()).items) == 3
