@@ -23,15 +23,13 @@ Rules for changing a format that is sent or stored:
 7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
     header. An older program then refuses the file, says why and changes nothing.
 
-Only neighbouring versions share a mesh. This version speaks protocol 9, and protocol 8 with version 3.4.0. An older
-node stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
-(`node.runtime.stop_conditions`). Versions before 3.0.0 fail at the join protocol
-(`node.mesh.membership.join_server.VERSION`).
+Only neighbouring versions share a mesh. An older node stops when it joins and sees our `oldest`, and so does this node
+when it joins a mesh that has one (`node.runtime.stop_conditions`).
 
-A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, and is
-refused while `SpecContext.outdated_nodes` names a node. A job writes a new form into a sink only if its lease says that
-the upgrade is final, as `Job.is_mesh_upgraded` did for protocol 8. But every job must read that form.
+A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, once
+for each release. It gets a *gate* that names this protocol; see `node.spec.upgrade_gates`. A gate expires when
+`OLDEST_PROTOCOL` reaches its number, and a test then fails until it is deleted.
 """
 
-PROTOCOL = 9
-OLDEST_PROTOCOL = 8
+PROTOCOL = 10
+OLDEST_PROTOCOL = 9

@@ -187,8 +187,6 @@ class NodeApp(LocalNode):
     async def _join_mesh(self, stack: AsyncExitStack, start: StartDecision) -> None:
         """Start the membership protocol, which tells the other nodes about this node and its health."""
         self.health = self._create_health()
-        for store in (self._revisions, *self._shared_records.values()):
-            store.is_upgrade_final = lambda: self.health.is_upgrade_final
         self._clone_guard = self._create_clone_guard()
         self.stop_conditions = StopConditions(self.core, self._data.path, self._clone_guard)
         self._ring = KeyRing(start.cluster, self._data.path)

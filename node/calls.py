@@ -183,9 +183,9 @@ class TaskSearch(Call[R], kw_only=True):
     batch: str | None = None
     error: str | None = None
     batched: bool | None = None
-    """Whether the tasks must be in a batch, or in none. A node of 3.4.0 ignores this filter."""
+    """Whether the tasks must be in a batch, or in none."""
     description: str | None = None
-    """A text that the description must contain. A node of 3.4.0 ignores this filter too."""
+    """A text that the description must contain."""
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

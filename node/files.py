@@ -15,8 +15,8 @@ from pathlib import Path
 from collect_node.platform.files import get_permissions, is_own_file, lock_file, open_descriptor, path_exists
 from state.storage.durable import replace_file
 
-FORMAT = 9
-FORMAT_PROTOCOL = 9
+FORMAT = 10
+FORMAT_PROTOCOL = 10
 """The protocol that came with `FORMAT`. A node whose directory has that format speaks no older protocol."""
 OLDEST_FORMAT = 4
 """The oldest format that this version reads. A new directory starts with it, so that it can join an older mesh."""

@@ -5,11 +5,14 @@ reports a kind without a case. The handlers of sites, targets and comparisons ar
 so that other tasks start faster.
 """
 
+import functools
 from typing import assert_never
 
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import JobKind, JobReport
 from node.execution.host.job_info import JobInfo
+from node.execution.host.one_result import OneResultSource
+from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import handlers
 from node.execution.jobs.job import JobHandler, JobRun
 from node.execution.jobs.shards import run_shard
@@ -28,6 +31,13 @@ async def handle_job(run: JobRun) -> JobReport:
     except SinkConflict as conflict:
         await handlers.take_over_foreign_sink(run.plugins, [conflict.code])
         raise
+
+
+def create_targets_source(task: JobPlugins) -> OneResultSource:
+    """Create the source of a task whose targets form one result. A process gives this function to its `PluginHost`."""
+    from node.targets.one_result.source import TargetsSource
+
+    return TargetsSource(task)
 
 
 def find_handler(info: JobInfo) -> JobHandler:
@@ -69,7 +79,9 @@ def _find_kind_handler(kind: JobKind) -> JobHandler:  # noqa: C901 -- a table, w
             return handlers.warm_plugins
 
         case JobKind.TRY:
-            return handlers.try_task
+            from node.targets.trial import narrow_to_target
+
+            return functools.partial(handlers.try_task, choose_target=narrow_to_target)
         case JobKind.BACKLOG:
             return handlers.count_backlog
         case JobKind.LOG_RETENTION:

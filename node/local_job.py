@@ -35,6 +35,7 @@ async def open_job(
     from node.execution.host.sandbox import Sandboxes
     from node.execution.host.secrets import Secrets
     from node.execution.jobs.failures import classify_error
+    from node.job_catalog import create_targets_source
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
     from plugins.registry import Registry
@@ -53,6 +54,7 @@ async def open_job(
         log=_print_rotation,
         http=web.get_session,
         network=rules,
+        create_targets_source=create_targets_source,
         programs=list_programs(config),
         functions=config.exec.functions,
         grants=Grants(config.credentials, policy=policy),

@@ -174,8 +174,6 @@ class RunCommit:
         run: The run, as `Sink.publish` would get it.
         after: Earlier commits of its group. It must be declined if one of them is.
         is_full: The task reads all rows in each run.
-        allows_receipts: Every node reads `plugins.shared.tables.receipts`, so the sink may record the run there.
-        allows_short_receipts: Every node also reads `plugins.sql.writing.short_receipts`.
         needs_fingerprint: Whether `build_identity` needs what `compute_fingerprint` would return afterwards.
         accepts_history: Takes the sink's history, and whether it has lost published rows. False: decline the run.
         build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
@@ -190,8 +188,6 @@ class RunCommit:
     run: RunSummary
     after: Sequence["RunCommit"] = ()
     is_full: bool = False
-    allows_receipts: bool = False
-    allows_short_receipts: bool = False
     needs_fingerprint: bool
     accepts_history: Callable[[SinkHistory, bool], bool]
     build_identity: Callable[[str], str]

@@ -76,8 +76,6 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     modes: list[str] = []
     effect: str | None = None
     sharded: bool = True
-    inline: bool = False
-    """Always false: every plugin runs in a worker process."""
     reads_tables: bool = False
     options: dict[str, Any] = {}
     error: str | None = None

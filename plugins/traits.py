@@ -30,7 +30,6 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         path_escape: The character that begins an escape in the folder name of a stream.
         is_api: It sends requests below a base URL, and cannot list streams.
         reads_web: It reads pages or feeds from the HTTP URLs that its options name.
-        reads_xml: Its files declare their own encoding, which is understood as a browser does.
         saves_downloads: With the option `download`, the source writes files.
         needs_queue: The source looks only at the queue that its option `queue` names.
         queue_options: The options in which the sink names a queue.
@@ -62,7 +61,6 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     path_escape: str = "%"
     is_api: bool = False
     reads_web: bool = False
-    reads_xml: bool = False
     saves_downloads: bool = False
     needs_queue: bool = False
     queue_options: tuple[str, ...] = ()
@@ -92,7 +90,7 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "mongodb": PluginTraits(discovers_views=True, stores_documents=True),
         "kafka": PluginTraits(stores_documents=True),
         **dict.fromkeys(("avro", "csv", "json", "lines"), PluginTraits(is_file=True)),
-        "xml": PluginTraits(is_file=True, reads_xml=True),
+        "xml": PluginTraits(is_file=True),
         "jsonl": PluginTraits(is_file=True, is_streamable=True),
         "excel": PluginTraits(is_file=True, has_sheets=True),
         "parquet": PluginTraits(is_file=True, slow_imports=("plugins.files.formats.parquet_tables",)),

@@ -348,7 +348,7 @@ def build_author(who: str, node: str, earlier: Iterable[CommandFact]) -> Command
 
 
 def decode_author(fact: CommandFact) -> CommandAuthor:
-    """Read the author of a command. Returns `NO_AUTHOR` if it has none, as with commands of version 3.4.0."""
+    """Read the author of a command. Returns `NO_AUTHOR` if it has none."""
     try:
         return msgspec.convert(fact.arguments[_AUTHOR_ARGUMENT], CommandAuthor)
     except (KeyError, msgspec.ValidationError):
@@ -366,7 +366,7 @@ def encode_command(
         if not is_default:
             arguments[field.encode_name] = value
 
-    # An undelete that creates a task again is recognised by having no arguments at all, also in version 3.4.0.
+    # An undelete that creates a task again is recognised by having no arguments at all.
     creates_task_again = isinstance(command, Undelete) and not arguments
     if author is not NO_AUTHOR and not creates_task_again:
         arguments[_AUTHOR_ARGUMENT] = list(msgspec.structs.astuple(author))

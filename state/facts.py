@@ -26,9 +26,10 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 import xxhash
 
-from collect_node._plugin.faults import Fault, add_old_fault
+from collect_node._plugin.faults import Fault
 from collect_node._plugin.nesting import check_packed_depth
-from collect_node._plugin.notices import Notices, convert_old_notices, merge_notices
+from collect_node._plugin.notices import Notices, merge_notices
+from collect_node._plugin.old_texts import add_old_fault, convert_old_notices
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
 
@@ -127,7 +128,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
         roots: The fingerprint of each unshared root folder of that node that the specs use, by name.
         checkpoint_key: The key that encrypts the checkpoints in the sinks. It is stored here, so that a backup and a
             move keep it. Tasks with neither a name nor a transform, which may be millions, have none until a
-            `ReplaceSpec` adds one. Tasks of version 3.0.0 have none either.
+            `ReplaceSpec` adds one. Any other task may lack one too.
         batch: The task batch to which all tasks of the submission belong, or "".
         message_id: The id of the RabbitMQ message that submitted the task, or "".
         awaited: For tasks with `after_batch`, the task batch that they wait for.
@@ -264,7 +265,7 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
         state: The final state of the runs.
         bits: The indices of the tasks, as a serialized bitmap.
         node: The node that ran them.
-        elapsed_ms: The time from their lease until `Outcomes.at_ms`. None if version 3.2.0 ran them.
+        elapsed_ms: The time from their lease until `Outcomes.at_ms`. None if it is unknown.
         sizes: The bytes that each task has read, in the order of their indices. Empty if each has read `bytes`.
 
     """
@@ -412,7 +413,7 @@ class Totals(Fact, frozen=True, array_like=True):
     notices: Notices | None = None
 
     def __post_init__(self) -> None:
-        if self.notices is None and (self.warnings or self.schema_changes or self.changed):  # from version 3.1.0
+        if self.notices is None and (self.warnings or self.schema_changes or self.changed):
             notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
             msgspec.structs.force_setattr(self, "notices", notices)
 
@@ -536,7 +537,7 @@ class RunFact(Fact, frozen=True, array_like=True):
             Empty if it is the definition that was submitted.
         fault: The machine-readable form of `error`.
         host_failures: The hosts on which this run or earlier ones have failed; see `node.core.scheduling.avoidance`.
-        takeovers: The last takeovers during this run, oldest first. A steward of version 3.4.0 records none.
+        takeovers: The last takeovers during this run, oldest first.
         plugin_versions: The version of each outside plugin with which the run began, by "kind:name".
         due_ms: The time that the run fills into `{due}`; 0 if its task does not use that.
         skipped_ms: For a scheduled run with `due_ms`, the times of the schedule before it that have got no run.

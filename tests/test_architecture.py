@@ -19,7 +19,9 @@ from collect_node._plugin.remedies import TASK_WORDING
 from collect_node.plugin import Sink, Source, Transform
 from node.copy.messages import STREAM_WORDING
 from node.diff.addresses import DIFF_WORDING
+from node.execution.host.one_result import OneResultSource
 from node.migrate.session import MIGRATION_WORDING
+from node.targets.one_result.source import TargetsSource
 from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
@@ -52,12 +54,6 @@ IMPORT_ORDER = (
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 
-UPWARD_IMPORTS = {
-    ("node.execution.host.job_info", "node.targets.one_result.source"),
-    ("node.execution.host.plugins", "node.targets.one_result.source"),
-    ("node.execution.jobs.trial", "node.targets.trial"),
-}
-"""The only exceptions. Targets are built on the engine, but the engine also reads a list of them as one source."""
 
 LAYERS = {
     "collect_node": (
@@ -70,6 +66,7 @@ LAYERS = {
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
         "xxhash", "collect_node._plugin.faults", "collect_node._plugin.notices", "collect_node._plugin.nesting",
+        "collect_node._plugin.old_texts",
     ),
     "plugins": (
         "collect_node",
@@ -150,13 +147,7 @@ def list_pure_sources() -> list[Path]:
 
 @functools.cache
 def build_import_graph() -> dict[str, set[str]]:
-    """Map each module to the modules of this project that it imports, except for the `UPWARD_IMPORTS`."""
-    graph = build_whole_import_graph()
-    return {module: {other for other in graph[module] if (module, other) not in UPWARD_IMPORTS} for module in graph}
-
-
-@functools.cache
-def build_whole_import_graph() -> dict[str, set[str]]:
+    """Map each module to the modules of this project that it imports, also inside functions."""
     modules = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for package in PACKAGES
@@ -347,14 +338,15 @@ def test_other_services_only_call_the_services_of_sites() -> None:
             assert {*map(find_folder, others)} & {*services} <= {find_folder(module)}, module
 
 
-def test_each_upward_import_is_still_needed() -> None:
-    graph = build_whole_import_graph()
-    assert all(other in graph[module] for module, other in UPWARD_IMPORTS)
-
-
-def test_only_workers_import_the_job_catalog() -> None:
+def test_only_processes_that_run_jobs_import_the_job_catalog() -> None:
     users = {module for module, others in build_import_graph().items() if "node.job_catalog" in others}
-    assert users == {"node.execution.workers.worker"}
+    assert users == {"node.execution.workers.worker", "node.local_job"}
+
+
+def test_the_engine_knows_the_traits_of_the_source_of_targets() -> None:
+    traits = [name for name, value in inspect.getmembers(Source) if not (name.startswith("_") or callable(value))]
+    assert "sharded" in traits
+    assert [name for name in traits if getattr(OneResultSource, name) != getattr(TargetsSource, name)] == []
 
 
 def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:
@@ -409,14 +401,6 @@ def test_the_plugin_example_needs_the_api_only() -> None:
             if m.split(".")[0] not in STDLIB and not is_below(f"{m}.{n}", known)
         ]
         assert not wrong, f"{format_path(path)} imports {wrong}"
-
-
-def test_nothing_imports_the_plugin_api_by_an_old_path() -> None:
-    """Those paths are only for plugins that were written for version 3.4.0."""
-    old_path = re.compile(r"\b(from|import) collect_node\.plugin\.(?!testing|table_suite)")
-    paths = [path for folder in (*PACKAGES, "examples") for path in list_sources(ROOT / folder)]
-    paths += (ROOT / "docs").rglob("*.md")
-    assert [format_path(path) for path in paths if old_path.search(path.read_text(encoding="utf-8"))] == []
 
 
 def test_no_member_of_a_plugin_is_looked_up_by_name(product: SyntaxNodes) -> None:
@@ -647,7 +631,7 @@ def test_no_plugin_spells_a_command(product: SyntaxNodes) -> None:
         for path, text in list_texts(product)
         if command.search(text)
         and format_path(path).startswith(("plugins", "collect_node/plugin/", "collect_node/_plugin/"))
-        if path.name not in ("remedies.py", "faults.py")
+        if path.name not in ("remedies.py", "old_texts.py")
     ]
     assert not wrong, "\n".join(wrong)
 

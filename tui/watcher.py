@@ -87,8 +87,6 @@ class MeshWatcher:
         self._loops: dict[str, tuple[Hashable, asyncio.Task[None]]] = {}
         self._group: asyncio.TaskGroup | None = None
         self._node_timeout = MAX_NODE_TIMEOUT
-        self._filters_batches = True
-        """False once a node of version 3.4.0 has refused to leave out the tasks of batches."""
         self._feeds: dict[FeedName, Feed] = {
             "overview": Feed(1.0, lambda _: "always", self._fetch_overview, is_paced=False),
             "history": Feed(600.0, lambda _: "always", self._fetch_history),
@@ -219,9 +217,8 @@ class MeshWatcher:
     async def _fetch_history(self, _: UiState) -> Fields:
         assert self.snapshot.cluster is not None
         if self.snapshot.cluster.tenant is None:  # a tenant may not read the history of the mesh
-            with suppress(ProblemError):  # a node of version 3.4.0 does not know `by_node`
-                history = await self.client.get_history(by_node=True)
-                return {"timeline": timeline.add_history(self.snapshot.timeline, history)}
+            history = await self.client.get_history(by_node=True)
+            return {"timeline": timeline.add_history(self.snapshot.timeline, history)}
         return {"timeline": timeline.add_total_rows(self.snapshot.timeline, self.snapshot.cluster)}
 
     def _identify_placement(self, ui: UiState) -> Hashable | None:
@@ -310,20 +307,14 @@ class MeshWatcher:
                 page = await self._list_tasks(ui, state=group, name=name, sort=sort, limit=limit, cursor=cursor)
                 pages.append(page)
                 cursor = page.next
-                # Beside a node of version 3.4.0, a page may be short. Filling it could mean reading a whole batch.
                 left = left - limit if cursor else 0
         return pages
 
     async def _list_tasks(self, ui: UiState, **query: Any) -> TaskPage:
         """List the tasks of the open batch or cause, or else those that are in no batch."""
         tenant, batch = ui.batch or (ui.tenant, None)
-        if not ui.lists_batched_tasks and self._filters_batches:
-            try:
-                return await self.client.list_tasks(tenant=tenant, batched=False, **query)
-            except ProblemError as error:
-                if not error.problem.detail.startswith("batched: unknown parameter"):
-                    raise
-                self._filters_batches = False
+        if not ui.lists_batched_tasks:
+            return await self.client.list_tasks(tenant=tenant, batched=False, **query)
         return await self.client.list_tasks(tenant=tenant, batch=batch, error=ui.cause, **query)
 
     # ---- the open task, batch or page

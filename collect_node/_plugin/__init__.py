@@ -22,10 +22,10 @@ client are built on it, and both can be installed without the node.
     faults        an error as a value, as reports and the API carry it
     local_faults  which errors may lie with the host, so that another one is tried
     notices       a warning or a schema change as a value
+    old_texts     converts the errors and warnings that old releases have stored as plain texts
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination
     system        the URLs of a system, for commands, connections and the page
-    old_paths     lets plugins import these modules under the names that they had in version 3.4.0
 
 `ordering`, `exact_json`, `times`, `time_zones`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and
 files. `spelling` writes a computed cursor as the source would, and `text_times` recognises times in text.

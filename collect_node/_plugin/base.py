@@ -128,8 +128,6 @@ class Plugin(ABC, Generic[OptionsT]):
     # Not part of the public API: these are set automatically, or serve only the node and the built-in plugins.
     modes: ClassVar[frozenset[str]] = frozenset()
     """Internal. `Source` and `Sink` each declare and describe their own modes."""
-    inline: ClassVar[bool] = False
-    """Internal. Has no effect any more, because every plugin runs in a worker process."""
     defining_options: ClassVar[frozenset[str]] = frozenset()
     """Internal. The options that decide what is read or written. If one changes, the task starts over. An option that
     is neither here nor in `operational_options` is treated like these."""

@@ -26,7 +26,8 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
-from collect_node._plugin.faults import TABLE_STOPPED, Fault, add_old_fault
+from collect_node._plugin.faults import TABLE_STOPPED, Fault
+from collect_node._plugin.old_texts import add_old_fault
 from collect_node._plugin.types import Schema, Type
 
 CHANGE = "_change"
@@ -322,7 +323,7 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
         stopped   it has a fault; a new load is tried later, unless it `waits`
         dropped   the source no longer has it
 
-    The phase is stored as `status`, `load` and `live`, the fields that checkpoints have had since version 3.0.
+    The phase is stored as `status`, `load` and `live`.
 
     Attributes:
         version: The definition of the table, in a form that only the source understands.

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Hash
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -480,7 +480,6 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     - `has_sibling_streams`: The sink stores one of several tables, each of which the source reads on its own.
     - `infers_times`: The source writes times as text, so `SchemaEvolution` gives their new columns a type.
     - `time_zones`: The zones in which the job's table is written.
-    - `site`: The value of `PluginContext.scope`, if that is a site. For plugins that were written for version 3.0.0.
 
     **Reports**
 
@@ -528,7 +527,6 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     has_sibling_streams: bool = False
     infers_times: bool = False
     time_zones: TimeZones = TimeZones()
-    site: str = ""
 
     note: Callable[[str], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
@@ -602,16 +600,6 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
 
     internal: InternalContext = InternalContext()  # not part of the public API
     """Internal. The services that only built-in plugins use."""
-
-    if not TYPE_CHECKING:  # type checkers must not accept these names
-
-        def __getattr__(self, name: str) -> Any:
-            """Find the attributes that were part of this class until version 3.4.0, for the plugins of that time."""
-            if name == "refresh_command":
-                return self.refresh.command
-            if name in InternalContext.__struct_fields__:
-                return getattr(self.internal, name)
-            raise AttributeError(f"PluginContext has no attribute {name!r}", name=name, obj=self)
 
 
 def replace_internal(context: PluginContext, **changes: Any) -> PluginContext:

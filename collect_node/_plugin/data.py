@@ -534,8 +534,7 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
         lost_runs: Runs whose rows were gone when this one began. Their bookmarks are deleted.
         rows, transforms: Digests of the rows that it upserts, and of how it changes them. The bookmarks of the same
             rows with other transforms are deleted, because this run overwrites their values.
-        rejected: The number of rows that this run and those before it have rejected. None: they were not counted,
-            as in version 3.1.0.
+        rejected: The number of rows that this run and those before it have rejected. None: they were not counted.
         adds_rejected: `rejected` covers only this run, and `advance_bookmarks` adds the stored number.
 
     """

@@ -67,23 +67,6 @@ NO_FAULT = Fault()
 LOCAL_FAULT = Fault(may_be_local=True)
 """For an error that another host may not have, if its code does not say so; see `local_faults`."""
 
-_OLD_CAUSES = {
-    "it was written by another task with the same name": OTHER_WRITER,
-    "it was written by a later version of this task": OTHER_WRITER,
-    "changes may be lost": CHANGES_LOST,
-}
-_OLD_REMEDIES = {
-    "--full-refresh": FULL_REFRESH,
-    "take it over and replace its records": REPLACE_SINK,
-    "accept the gap and delete its older records": REPLACE_SINK,
-}
-_OLD_LOG_RISK = "the (log|queue) of the source|the source keeps its log"
-
-
-def find_old_log_risk(warnings: Iterable[str]) -> str:
-    """Return the `log_risk` of a site of version 3.0.0, which has it only among its warnings. The pattern is frozen."""
-    return next((text for text in warnings if re.match(_OLD_LOG_RISK, text)), "")
-
 
 def split_remedy(text: str, fault: Fault | None) -> tuple[str, str]:
     """Return the problem and the remedy of an error."""
@@ -114,22 +97,3 @@ _FAILED_REQUEST = re.compile(r"^(?P<request>(?:on [^:]+: )?source [\w-]+: [A-Z]+
 def put_reason_first(error: str) -> str:
     """Move the request of an error behind its reason, as in "404 Not Found (...)". A URL alone can fill a line."""
     return _FAILED_REQUEST.sub(r"\g<reason> (\g<request>)", error)
-
-
-def convert_old_error(text: str | None) -> Fault:
-    """Return the fault of an error of version 3.0.0, whose stored state and plugins give only a text.
-
-    The phrases above are frozen. Do not update them when a message changes, and do not add any.
-    """
-    text = text or ""
-    side, _, plugin = text.partition(":")[0].partition(" ") if text.startswith(("source ", "sink ")) else ("", "", "")
-    cause = next((cause for phrase, cause in _OLD_CAUSES.items() if phrase in text), "")
-    remedies = tuple(remedy for phrase, remedy in _OLD_REMEDIES.items() if phrase in text)
-    return Fault(side=side, plugin=plugin, cause=cause, remedies=remedies)
-
-
-def add_old_fault(form: msgspec.Struct, error: str, code: str = "") -> None:
-    """Fill in the `fault` of a stored or received form whose error has only a text. Call it from `__post_init__`."""
-    fault = convert_old_error(error)
-    if fault != NO_FAULT:
-        msgspec.structs.force_setattr(form, "fault", msgspec.structs.replace(fault, code=code))

@@ -4,8 +4,7 @@ Reports, the ledger and the API have lists of texts. Beside them, the field `not
 text on which no decision depends has no entry.
 """
 
-import re
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 
 import msgspec
 
@@ -36,8 +35,7 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
     - `kind`: a short, stable word, such as "added-column" or "rewind".
     - `table`, `column`: the table and the column that it concerns, if any.
     - `summary`: the part of the text that a site may pass on to the main mesh.
-    - `remedy`: the action that the text offers, such as "reload", if a site passes that on too. A rewind that version
-      3.1.0 has stored has none.
+    - `remedy`: the action that the text offers, such as "reload", if a site passes that on too. It may be unknown.
     """
 
     kind: str
@@ -77,42 +75,5 @@ def merge_notices(first: Notices | None, second: Notices | None, *kept: Containe
 
 
 def read_schema_change(text: str) -> Notice:
-    """Return the notice of a schema change that a plugin reports. A plugin for version 3.1.0 gives a plain text."""
-    return text.notice if isinstance(text, NoticeText) else _convert_old_schema_change(text)
-
-
-# ---- texts of version 3.1.0. These phrases are frozen: do not update them when a message changes, and add none.
-
-_OLD_ADDED_COLUMN = r"(?:^|: )column (.+?) was added as "
-_OLD_CHANGED_TABLE = r"\btable (\S+)"
-_OLD_REWIND = r"(?P<summary>the source went back(?: in (?P<table>.*))?: [^;]*; to dismiss [^;]*);"
-_OLD_LOST_BOUNDS = "an array that does not start at index 1 lost its bounds"
-_OLD_FINDINGS = {
-    "rows differ from the source": ROWS_DIFFER,
-    "rows were repaired": ROWS_REPAIRED,
-    "a comparison is incomplete": ROWS_NOT_COMPARED,
-}
-
-
-def convert_old_notices(warnings: Iterable[str], schema_changes: Iterable[str], changed: Iterable[str] = ()) -> Notices:
-    """Return the notices of the `Totals` that version 3.1.0 has stored. `changed`: see `Totals.changed`."""
-    notices = {text: _convert_old_schema_change(text) for text in schema_changes}
-    for text in warnings:
-        if rewind := re.match(_OLD_REWIND, text):
-            notices[text] = Notice(REWIND, table=rewind["table"] or "", summary=rewind["summary"])
-    for text in changed:
-        table, _, finding = text.rpartition(": ")
-        if finding in _OLD_FINDINGS:
-            notices[text] = Notice(_OLD_FINDINGS[finding], table)
-        elif finding == _OLD_LOST_BOUNDS:
-            table, _, column = table.rpartition(".")
-            notices[text] = Notice(ARRAY_BOUNDS, table, column)
-    return notices
-
-
-def _convert_old_schema_change(text: str) -> Notice:
-    changed_table = re.search(_OLD_CHANGED_TABLE, text)
-    table = changed_table[1] if changed_table else ""
-    if added := re.search(_OLD_ADDED_COLUMN, text):
-        return Notice(ADDED_COLUMN, table, added[1])
-    return Notice(SCHEMA_CHANGE, table)
+    """Return the notice of a schema change that a plugin reports."""
+    return text.notice if isinstance(text, NoticeText) else Notice(SCHEMA_CHANGE)

@@ -128,7 +128,7 @@ class OwnedByTask(Permanent):
         self.owner = owner
 
 
-def build_taken_error(place: str, owner: str, task: str = "") -> Permanent:  # noqa: ARG001 -- plugins of 3.1.0 pass it
+def build_taken_error(place: str, owner: str) -> Permanent:
     """Build the error for a task that needs a table for itself. `place`: such as "table 'orders'"."""
     return OwnedByTask(place, owner, remedy="choose another one, or the write mode append or upsert")
 

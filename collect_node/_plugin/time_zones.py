@@ -69,7 +69,7 @@ def repeats_hours(name: str) -> bool:
 
 
 class TableZones(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The zones in which the rows of one table are written. Version 3.2.0 has written all tables in the defaults.
+    """The zones in which the rows of one table are written. A table without a record has the defaults.
 
     Attributes:
         source: Queries, views and expressions are evaluated in it.

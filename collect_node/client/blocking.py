@@ -188,7 +188,6 @@ class Client:
     submit_task = _wrap_call(AsyncClient.submit_task)
     submit_with_sinks = _wrap_call(AsyncClient.submit_with_sinks)
     submit_bulk = _wrap_call(AsyncClient.submit_bulk)
-    submit_batch = submit_bulk
     list_batches = _wrap_call(AsyncClient.list_batches)
     get_batch = _wrap_call(AsyncClient.get_batch)
     wait_for_batch = _wrap_call(AsyncClient.wait_for_batch)

@@ -544,9 +544,6 @@ class AsyncClient(Connection):
                 error.add_note(f"some tasks may be stored; to add only the others, repeat the call with key={key!r}")
             raise
 
-    submit_batch = submit_bulk
-    """Internal. The former name of `submit_bulk`, which keeps working."""
-
     async def plan_task(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
         """Check a task, and report what submitting it would do, without changing anything.
 

@@ -6,7 +6,6 @@ have the contract tests for it. These names stay compatible within a major versi
 See "Writing a plugin" in the documentation for a guide, and "Plugin API" for the reference.
 """
 
-from collect_node._plugin import old_paths as _old_paths
 from collect_node._plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
 from collect_node._plugin.blocking import run_async
 from collect_node._plugin.capabilities import (
@@ -87,5 +86,3 @@ __all__ = [  # noqa: RUF022 -- by subject
     "FollowsLog", "ReadsRows", "ReadsByKey",
     "SinkHistory", "SinkContent", "Erasure", "CopyContext", "RowSelection", "StoredCopy", "Repair", "digest_rows",
 ]  # fmt: skip
-
-_old_paths.install_importer()

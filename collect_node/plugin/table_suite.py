@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
 from collect_node._plugin.changes import CHANGE, ChangeStep
-from collect_node._plugin.context import SITE, Scope, replace_internal
+from collect_node._plugin.context import SITE, Scope
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node._plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
@@ -178,7 +178,7 @@ class SinkDriver:
         sink = self.target.sink()
         context = make_context(self.build_options(), roots=self.target.roots)
         context = replace(context, warn=self.warnings.append, scope=Scope(SITE, self.site))
-        await sink.initialize(replace_internal(context, site=self.site))
+        await sink.initialize(context)
         return sink
 
     @contextlib.asynccontextmanager

@@ -10,7 +10,7 @@ MAX_HISTORY = 7 << 20
 MAX_HISTORIES = 50
 """In one request."""
 HISTORY_FORMAT = 1
-"""The encoding of `TaskHistory.facts`. Versions before 3.0.0 name none."""
+"""The encoding of `TaskHistory.facts`."""
 
 
 class DrillResult(msgspec.Struct, kw_only=True):

@@ -4,9 +4,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from collect_node._plugin.faults import find_old_log_risk
 from collect_node._plugin.traits import SinkTraits
-from collect_node.schema.tasks import SiteSummary as SiteSummary  # noqa: PLC0414 -- version 3.0 had it here
 
 SiteState = Literal["invited", "online", "offline", "revoked"]
 
@@ -22,7 +20,7 @@ INSTANCE_HEADER = "X-Collect-Instance"
 MAX_PREVIOUS_INSTANCES = 64
 OFFLINE_REMEDY = "check its link, and that collect-node runs there. If it runs, it keeps collecting into its buffer"
 SITE_PROTOCOL = 1
-"""The version of what a site and the main mesh exchange. Versions before 3.0.0 name none."""
+"""The version of what a site and the main mesh exchange. A site checks it in its token at every start."""
 
 
 class AssignedSink(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -130,10 +128,6 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     held_back: int = 0
     log_risk: str = ""
     backlog: Backlog = msgspec.field(default_factory=Backlog)
-
-    def __post_init__(self) -> None:
-        """Complete the report of a site of version 3.0.0. A site is upgraded apart from the main mesh."""
-        self.log_risk = self.log_risk or find_old_log_risk(self.warnings)
 
 
 class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):

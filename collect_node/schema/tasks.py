@@ -102,7 +102,7 @@ class Run(msgspec.Struct, kw_only=True):
         sink_bytes_per_day: The bytes of data files that the task has written into lake tables in the last 24 hours, as
             of this run.
         sink_wait: Why changes are not yet in a lake table, and until when.
-        fault: The parts of `error`, for programs. It is null if the run has failed under version 3.0.0.
+        fault: The parts of `error`, for programs. It is null if they are unknown.
         notices: The parts of some `warnings` and `schema_changes`, for programs, by their text.
         hosts: The names of the nodes that work on it now, or else of those that have worked on it.
         notes: Remarks that need no action, such as the options that its source has chosen.

@@ -134,7 +134,7 @@ def _check_tenant_policy(policy: TenantPolicy) -> None:
 
 
 class TenantPause(msgspec.Struct, frozen=True, kw_only=True):
-    """`by`: who paused the tenant. `each_task`: each task was paused too, because a node ran version 3.2.0."""
+    """`by`: who paused the tenant. `each_task`: the pause is also stored in each of its tasks."""
 
     by: str = ""
     each_task: bool = False

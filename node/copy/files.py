@@ -170,13 +170,13 @@ def is_foreign_file(destination: Path, origin: str) -> bool:
 def has_other_filter(destination: Path, row_filter: str) -> bool:
     """Check whether the receipt of a file has another `hash_filter` than `row_filter`. The file must not be foreign.
 
-    A receipt of version 3.0.0 has no filter, and never differs.
+    A receipt that names no filter never differs.
     """
     return _locate_receipt(destination).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
 
 
 def read_target_list(destination: Path) -> str:
-    """Return the `hash_target_list` in the receipt of a file that is not foreign; "" in a receipt of version 3.4.0."""
+    """Return the `hash_target_list` in the receipt of a file that is not foreign; "" if it names none."""
     entries = _locate_receipt(destination).read_text().split()
     return next((entry.removeprefix(_LIST_MARK) for entry in entries if entry.startswith(_LIST_MARK)), "")
 

@@ -33,6 +33,7 @@ from node.core.stream_view import describe_with_streams
 from node.execution.host.change_rules import publishes_changes
 from node.execution.jobs.restoring import summarize_log
 from node.execution.jobs.saved_logs import SavedLog
+from node.execution.pipeline.task_identity import IdentityAuthor
 from node.spec.addresses import reads_all_schemas
 from node.spec.streams import fill_stream_name
 from node.spec.units import format_size
@@ -281,10 +282,9 @@ class Follower(Copier):
     def _is_prefix_unknown(self) -> bool:
         """Whether the sink does not say to which topics its position belongs."""
         identity = self._call.streams[0].sinks[0].identity
-        is_old = identity is not None and identity.is_legacy
-        return (
-            is_old and not self._call.job.is_named and publishes_changes(self._call.job.task.spec, self._call.registry)
-        )
+        if identity is None or identity.author is not IdentityAuthor.UNKNOWN:
+            return False
+        return not self._call.job.is_named and publishes_changes(self._call.job.task.spec, self._call.registry)
 
     def _check_options(self) -> None:
         spec = self._call.job.task.spec

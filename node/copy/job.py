@@ -35,7 +35,6 @@ from node.core.scheduling.due_times import build_day_key
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
-from node.files import CannotStart, OutdatedDirectory, require_directory_format
 from node.logins.local_connections import export_connections
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
@@ -656,18 +655,6 @@ def configure_node(job: CopyJob) -> Config:
     if has_programs and not (data / "connectors").is_symlink():
         (data / "connectors").symlink_to(connectors)
     return replace(job.config, node=replace(job.config.node, data_dir=data))
-
-
-def find_outdated_state(job: CopyJob) -> OutdatedDirectory | None:
-    """Find the state of any copy that an older version has made. Its name does not tell which copy that was."""
-    for folder in job.folder.parent.glob("*/node"):
-        try:
-            require_directory_format(folder)
-        except OutdatedDirectory as error:
-            return error
-        except (OSError, CannotStart):
-            continue
-    return None
 
 
 def remove_state(job: CopyJob, kept: Collection[Path]) -> None:

@@ -5,10 +5,11 @@ from msgspec.structs import replace
 from collect_node.plugin import Verifiable
 from collect_node.schema.spec import Retry, TaskSpec
 from node.copy.call import CopyCall
-from node.copy.job import find_outdated_state
+from node.copy.job import CopyJob
 from node.copy.private_node import ATTEMPTS
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
+from node.files import CannotStart, OutdatedDirectory, require_directory_format
 from node.spec.effective import EffectiveSpec
 
 PLAIN_CHECKPOINTS_WARNING = (
@@ -45,12 +46,24 @@ def warn_of_outdated_cursor(call: CopyCall) -> None:
     can_refuse = call.job.spool is None and all(issubclass(sink, Verifiable) for sink in sinks)
     if can_refuse or not call.is_incremental:
         return
-    if state := find_outdated_state(call.job):
+    if state := _find_outdated_state(call.job):
         call.result.warnings.append(
             f"this copy began at the first row, because the cursors that version {state.version} has left in "
             f"{call.job.folder.parent} cannot be continued; if that version ran this copy too, remove the rows "
             "that were sent twice"
         )
+
+
+def _find_outdated_state(job: CopyJob) -> OutdatedDirectory | None:
+    """Find the state of any copy that an older version has made. Its name does not tell which copy that was."""
+    for folder in job.folder.parent.glob("*/node"):
+        try:
+            require_directory_format(folder)
+        except OutdatedDirectory as error:
+            return error
+        except (OSError, CannotStart):
+            continue
+    return None
 
 
 async def protect_checkpoints(call: CopyCall) -> None:

@@ -19,6 +19,7 @@ from node.execution.host.binding import ONLY_STREAM
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.restoring import rename_saved_names
 from node.execution.pipeline.bookmarks import SavedState, select_fields, select_names
+from node.execution.pipeline.task_identity import IdentityAuthor
 from state import merge
 from state.facts import BoundNames, Fields
 
@@ -75,9 +76,10 @@ class FolderState:
             # Both describe the same run. Only the bookmark records the address and the server of the source.
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
-            if sink.identity and sink.identity.is_legacy and sink.content.history.run > stored.run:
-                # After a downgrade, a version without bookmarks has published later runs, so the bookmark's cursor is
-                # outdated. The folder has the right one only if its own task has published the last of them.
+            has_unknown_author = sink.identity is not None and sink.identity.author is IdentityAuthor.UNKNOWN
+            if has_unknown_author and sink.content.history.run > stored.run:
+                # Later runs have left no bookmark, so its cursor is outdated, and would repeat their rows. The folder
+                # has the right one only if its own task has published the last of them.
                 is_current = is_own and sink.content.history.run == local.run
                 stream.saved = replace(local, run=stored.run) if is_current else stored.drop_cursor()
                 return False
@@ -88,7 +90,7 @@ class FolderState:
         if sink.identity is None:
             stream.saved = None if sink.content.has_records else local
             return not (local.run or sink.content.has_records)
-        # The first run or a refresh has not been published yet, or a version without bookmarks has made the copy.
+        # The first run or a refresh has not been published yet, or the runs have left no bookmark.
         if is_own:
             stream.saved = adopt_older_cursor(stream, local) if local.run else local
         return stream.saved is not None

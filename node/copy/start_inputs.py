@@ -30,6 +30,7 @@ from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
+from node.execution.pipeline.task_identity import IdentityAuthor
 
 
 def gather_bookmark_inputs(call: CopyCall, *, uses_folder: bool) -> dict[str, PlanInputs]:
@@ -261,14 +262,13 @@ def _is_handed_over(call: CopyCall, sink: InspectedSink) -> bool:
     if identity is None or identity.is_command or not sink.content.has_records:
         return False
 
-    # A legacy identity does not say whether a command or a task has stored it.
-    is_current = not identity.is_legacy
+    is_task = identity.author is IdentityAuthor.TASK
     # A command may append to the output folder of an unrelated task. The folder then shows that task's identity.
     may_join = call.has_cursors_in_sink and sink.content.is_foreign
     # Even without bookmarks, `identity.run` shows that a task runs incrementally there.
-    has_own_cursor = call.is_incremental and identity.run and is_current and not may_join
-    # A legacy identity from this state folder is that of the command itself, after a downgrade.
-    continues_bookmarks = sink.content.history.bookmarks and (is_current or not call.is_own(sink))
+    has_own_cursor = call.is_incremental and identity.run and is_task and not may_join
+    # If the author is unknown, an identity from this state folder is that of the command itself.
+    continues_bookmarks = sink.content.history.bookmarks and (is_task or not call.is_own(sink))
     return bool(continues_bookmarks or has_own_cursor)
 
 

@@ -69,7 +69,7 @@ def _is_from_user(fact: CommandFact) -> bool:
     if author.node:
         return bool(author.who)
 
-    # The command names no author, as in version 3.4.0.
+    # The author is unknown, so the kind of the command decides.
     command = decode_command(fact)
     if isinstance(command, commands.Pause):
         return not (command.quarantine or command.superseded_by)

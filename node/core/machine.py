@@ -355,7 +355,6 @@ class Core:
             # They may run the oldest version that the known members still admit.
             oldest_admitted = max([OLDEST_PROTOCOL, *(meta.oldest for meta in metas)])
             self.protocol = min(self.protocol, oldest_admitted)
-        self.scheduler.mesh_protocol = self.protocol
 
     def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
         """Return when the next dead member stops counting as a replica; infinity if none counts."""

@@ -62,8 +62,7 @@ class Tally(msgspec.Struct):
         failures: The failed tasks by cause. `rejections` and `warnings` are grouped in the same way.
         unread_rows: (submission, ended_ms) of archived submissions whose causes are not counted yet.
         awaited: The task batches that its waiting tasks name in `after_batch`.
-        recent_records: The rows that the tasks of `recent_ends` have written, by the same seconds. A node of 3.4.0
-            does not report them.
+        recent_records: The rows that the tasks of `recent_ends` have written, by the same seconds.
 
     """
 
@@ -334,8 +333,7 @@ def merge_reports(
 
     rate = _measure_rate(tally.recent_ends, tally.created_ms, now_ms) if state == "running" else None
     records_per_s = None
-    knows_recent_records = all(report.tally.recent_records or not report.tally.recent_ends for report in reports)
-    if rate and knows_recent_records:
+    if rate:
         records_per_s = round(_measure_rate(tally.recent_records, tally.created_ms, now_ms), 2)
 
     waiting = sum(open_states.values())

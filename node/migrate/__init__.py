@@ -7,6 +7,7 @@ session     one call: chooses between beginning, continuing, asking for the cut-
 endpoints   the two databases, as connections and as the arguments of a copy
 planning    makes the plan, and asks before anything is replaced
 time_zones  finds the times that gain or lose a zone, and gives them that of the migration
+old_records continues a migration whose record names no time zone
 migrator    the steps, from the preparation of the sink to the verdict
 engine      runs the copies, and reads how far they are
 comparison  compares tables, or some of their rows

@@ -90,7 +90,7 @@ class CopyEngine:
         self, kind: type[Copier], job: CopyJob, name: str, on_progress: Callable[[str], None] | None = None
     ) -> Copier:
         """Create a copier that continues the earlier copy with this `name`. The user has agreed to what it replaces."""
-        folder = self._folder / name / "collect" / "copies" / job.folder.name  # where version 3.0.0 has it
+        folder = self._folder / name / "collect" / "copies" / job.folder.name  # a migration that has begun looks here
         job = dataclasses.replace(job, folder=folder, letters_file=folder / job.letters_file.name, is_embedded=True)
         options = CopyOptions(
             confirm=None,

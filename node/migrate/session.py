@@ -22,11 +22,11 @@ from node.migrate.databases.suspension import restore_rules, validate_rules
 from node.migrate.endpoints import Endpoints, MigrationArguments
 from node.migrate.engine import POLL_SECONDS, CopyEngine
 from node.migrate.migrator import Migrator, validates_later
+from node.migrate.old_records import adopt_time_zone, describe_used_zones
 from node.migrate.planning import list_replaced_rows, plan_migration, save_omitted_objects, save_text
 from node.migrate.report import print_plan, print_verdict
 from node.migrate.structure.plan import Finding
 from node.migrate.structure.sink_sequences import advance_sink_sequences
-from node.migrate.time_zones import adopt_time_zone, describe_used_zones
 from node.terminal.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.terminal.inputs import confirm_losses
 from node.terminal.output import print_result
@@ -87,7 +87,7 @@ class MigrationSession:
         self._retry_seconds = 0.0
         """The last wait before connecting again."""
         self._zone_notes: list[Finding] = []
-        """Complete a verdict that an earlier version gives, which does not name its time zones."""
+        """Complete the verdict of a migration whose record names no time zone."""
         self.report = MigrationReport()
 
     def run(self) -> None:
@@ -330,7 +330,7 @@ class MigrationSession:
             self._explain_next_steps()
 
     async def _ensure_time_zone(self, record: MigrationRecord) -> None:
-        """Give a zone to the migration of an earlier version. The tables that may have another one become stale."""
+        """Give a zone to a migration that has none. The tables that may have another one become stale."""
         if record.time_zone:
             return
         zone = self._arguments.data_timezone or UTC

@@ -6,8 +6,6 @@ column's `Conversion`, so that the plan, the load and the comparison all apply i
 
 No `Conversion` reaches into an array or a range. The sink's server converts an array in UTC. A range is compared as
 text, so one that gains or loses its zone would never count as equal.
-
-An earlier version has not recorded a zone. The identities of its copies show in which zones they have converted.
 """
 # ruff: noqa: S608 -- identifiers are quoted
 
@@ -20,8 +18,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Field
-from node.execution.pipeline.task_identity import decode_identity
-from node.migrate.databases.record import RECORD_FORMAT, MigrationRecord, is_postgresql
+from node.migrate.databases.record import is_postgresql
 from node.migrate.databases.suspension import locate_loaded_table, locate_sink_table
 from node.migrate.endpoints import Endpoints
 from node.migrate.structure.conversions import CLOCK_CHANGE, DIGITS, ValueConverter, count_time_digits
@@ -31,9 +28,6 @@ from node.migrate.structure.value_trial import PAGE_ROWS, describe_values
 from plugins.sql.database import EVERY_ROW, TIME_KINDS, Column, Database
 from plugins.sql.reading.keyless_scan import SnapshotScan
 from plugins.sql.reading.relation import Relation
-from plugins.sql.state_place import locate_state
-from plugins.sql.writing.state import IDENTITIES
-from plugins.sql.writing.table_states import StoredStates
 
 _EFFECTS = {
     "gained": "times without a zone are read as {zone} in {columns}",
@@ -66,14 +60,14 @@ async def plan_time_zone(
         return []
 
     plan.findings += _describe_arrays(arrays, zone)
-    changes = await _find_zone_changes(endpoints, plan)
+    changes = await find_zone_changes(endpoints, plan)
     other = min(server_zones - {zone}, default=UTC)
     remedy = (
         f"if the application keeps them in another zone, migrate with that, as in --data-timezone {other}. "
         f"A later `collect diff` needs --set data_timezone={zone}"
     )
     for direction in sorted({change.direction for change in changes}):
-        plan.findings.append(_describe_changes(changes, direction, zone, remedy))
+        plan.findings.append(describe_zone_changes(changes, direction, zone, remedy))
 
     if zone != UTC:
         plan.tables = [_set_zone(table, changes, zone) for table in plan.tables]
@@ -82,7 +76,7 @@ async def plan_time_zone(
     return changes
 
 
-def _describe_changes(changes: Sequence[ZoneChange], direction: str, zone: str, remedy: str) -> Finding:
+def describe_zone_changes(changes: Sequence[ZoneChange], direction: str, zone: str, remedy: str) -> Finding:
     names = [f"{change.table}.{change.conversion.column}" for change in changes if change.direction == direction]
     message = _EFFECTS[direction].format(zone=zone, columns=", ".join(names))
     return Finding("note", TIME_ZONE, direction, message, remedy)
@@ -133,7 +127,7 @@ async def _find_clock_changes(source: Database, change: ZoneChange, zone: str) -
 # ---- finding the columns
 
 
-async def _find_zone_changes(endpoints: Endpoints, plan: StructurePlan) -> list[ZoneChange]:
+async def find_zone_changes(endpoints: Endpoints, plan: StructurePlan) -> list[ZoneChange]:
     source = endpoints.source
     # A new table has the source's types. Only SQLite can have times with and without a zone in one column.
     if plan.route != "prepared" and source.typed:
@@ -249,50 +243,3 @@ async def _find_direction(source: Database, table: Relation, column: Column, con
     if not is_changed:
         return ""
     return "gained" if converter.stores_instants else "lost"
-
-
-# ---- a migration without a recorded zone
-
-
-async def adopt_time_zone(endpoints: Endpoints, record: MigrationRecord, zone: str) -> list[str]:
-    """Continue the migration in `zone`. Returns the tables that may have rows in another zone."""
-    used = await _read_used_zones(endpoints, record)
-    changes = await plan_time_zone(endpoints, record.plan, zone, used["gained"] | used["lost"])
-    if not changes and zone == UTC:
-        return []  # nothing depends on the zone, and stating it would start the copies over
-
-    record.time_zone = zone
-    record.format = RECORD_FORMAT
-
-    # The earlier version has applied each `Conversion` in UTC, whatever zone its copies had.
-    return sorted({change.table for change in changes if zone != UTC or used[change.direction]})
-
-
-async def describe_used_zones(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
-    """Return the notes that the verdict of an earlier version lacks."""
-    used = await _read_used_zones(endpoints, record)
-    if not any(used.values()):
-        return []
-
-    # A column with a planned conversion has arrived in UTC.
-    planned = {(table.source, conversion) for table in record.plan.tables for conversion in table.conversions}
-    changes = await _find_zone_changes(endpoints, record.plan)
-    changes = [change for change in changes if (change.table, change.conversion) not in planned]
-    remedy = "if the application keeps them in UTC, they have moved; migrate again with --data-timezone UTC"
-    return [
-        _describe_changes(changes, direction, " or ".join(sorted(used[direction])), remedy)
-        for direction in sorted({change.direction for change in changes})
-        if used[direction]
-    ]
-
-
-async def _read_used_zones(endpoints: Endpoints, record: MigrationRecord) -> dict[str, set[str]]:
-    """Return the zones other than UTC in which the copies have converted so far, by direction."""
-    sink = endpoints.sink
-    place = await locate_state(sink, endpoints.choose_sink_schema(record))
-    zones = []
-    if await place.has_table(sink, IDENTITIES):
-        for text in await StoredStates(sink, place).list_identities():
-            if identity := decode_identity(text):
-                zones.append(identity.time_zones.zones)
-    return {"gained": {each.to_instant for each in zones} - {UTC}, "lost": {each.to_local for each in zones} - {UTC}}

@@ -533,11 +533,6 @@ class NodeHealth:
             log.info("this node accepts new tasks at full speed again")
         self.throttle.cause = cause
 
-    @property
-    def is_upgrade_final(self) -> bool:
-        """Whether no member has the previous version or can go back to it. New stored forms may then be written."""
-        return self._data.format >= FORMAT and not self.outdated_nodes
-
     def prepare_for_tasks(self) -> None:
         """Call this before tasks are stored. The first tasks of a new node would start before its next health check."""
         if self._data.format < FORMAT:

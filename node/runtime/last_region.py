@@ -15,7 +15,7 @@ def record_region(data_dir: Path, region: str) -> None:
     """Store the node's region in its data directory, and warn if it had another one at its previous start."""
     path = data_dir / REGION_FILE
     previous = None
-    with contextlib.suppress(OSError, UnicodeDecodeError):  # a new node has no such file, nor has one of version 3.4.0
+    with contextlib.suppress(OSError, UnicodeDecodeError):  # the file may not exist yet
         previous = path.read_text().strip()
     if previous == region:
         return

@@ -58,17 +58,11 @@ class MeshRegistry(Registry):
         return self._stand_ins[key][1]
 
 
-def map_outside_versions(core: Core, installed: Registry) -> dict[str, dict[NodeId, str]]:
+def map_outside_versions(core: Core) -> dict[str, dict[NodeId, str]]:
     """Map "kind:name" of each outside plugin to its version on each live node on which it works."""
     live = core.ownership.get_live_nodes()
     nodes = {node: info for node, info in core.scheduler.node_info.items() if node in live}
     outside = {key for info in nodes.values() for key in info.outside_options}
-
-    # A node of version 3.4.0 does not say which of its plugins are outside ones. Those that this node lacks must be.
-    for key in {key for info in nodes.values() for key in info.plugins}:
-        kind, _, name = key.partition(":")
-        if kind in BASES and name not in installed.list_names(kind):
-            outside.add(key)
     return {
         key: {node: info.plugins[key] for node, info in nodes.items() if key in info.plugins} for key in sorted(outside)
     }

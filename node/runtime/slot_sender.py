@@ -117,7 +117,7 @@ class SlotSender:
             return {}
         try:
             return await self._rpc.call_node(node, ReadSlotHeads(slots), timeout=RECEIVER_TIMEOUT)
-        except (NoAnswer, Refused):  # an older version refuses the call, but also only after the earlier messages
+        except (NoAnswer, Refused):
             return {}
 
     @handles

@@ -40,10 +40,7 @@ class SettingEdit(msgspec.Struct, frozen=True, array_like=True):
 
 
 class MergedRevision(msgspec.Struct, frozen=True):
-    """Names the second revision that a merge replaces. It is stored as the `before` of the merge's only edit.
-
-    A field of its own would not last, because version 3.4.0 passes on only the fields that it knows.
-    """
+    """Names the second revision that a merge replaces. It is stored as the `before` of the merge's only edit."""
 
     merged: RevisionStamp
 

@@ -12,8 +12,8 @@ has withdrawn, so the keys in `MERGE_RULES` are merged part by part:
 
 Invariant: a merged value has a right only if the last revision that granted or withdrew it has granted it.
 
-The result is stored as a revision that replaces both heads. All nodes derive the same one, and version 3.4.0 applies it
-like any other. Unlike a revision that merely follows the winner, it names both heads. So a node that knows only a part
+The result is stored as a revision that replaces both heads. All nodes derive the same one.
+Unlike a revision that merely follows the winner, it names both heads. So a node that knows only a part
 of the history never merges them a second time, with another result.
 
 The newest `MAX_HISTORY` revisions are kept, and every older one that may still apply. New revisions never make an old
@@ -126,9 +126,7 @@ class Revisions(SharedRecords[Revision]):
             conflicts += history.find_conflicts(now)
 
         newest_first = sorted(revisions.values(), key=lambda revision: revision.stamp, reverse=True)
-        # Version 3.4.0 keeps no longer history, and members that keep different revisions would resend them for ever.
-        merged_history = MAX_MERGED_HISTORY if self.is_upgrade_final() else 0
-        needed = list(_select_retained_revisions(newest_first, merged_history, now))
+        needed = list(_select_retained_revisions(newest_first, now))
         self._records = {revision.key: revision for revision in needed}
         self._remember_conflicts(conflicts, now)
         self.ordered = needed[::-1]
@@ -170,7 +168,7 @@ class Revisions(SharedRecords[Revision]):
         )
 
 
-def _select_retained_revisions(newest_first: Sequence[Revision], merged_history: int, now: float) -> Iterator[Revision]:
+def _select_retained_revisions(newest_first: Sequence[Revision], now: float) -> Iterator[Revision]:
     """Yield the history, the older revisions that provide its initial values, and those that a merge may need."""
     settled: set[str] = set()
     counts = Counter[str]()
@@ -182,7 +180,7 @@ def _select_retained_revisions(newest_first: Sequence[Revision], merged_history:
             continue
 
         may_apply = now < revision.expires_at and not settled.issuperset(revision.edits)
-        if may_apply or any(counts[key] <= merged_history for key in merged_keys):
+        if may_apply or any(counts[key] <= MAX_MERGED_HISTORY for key in merged_keys):
             yield revision
         if not revision.until_ms:
             settled.update(revision.edits)
@@ -287,9 +285,9 @@ class KeyHistory:
         """Merge the heads of a key that has a rule, as far as their histories are complete. Returns the new revisions.
 
         Args:
-            is_decided: The whole history has arrived at once, as from the disk. This version would have merged its
-                heads, so version 3.4.0 has decided them, perhaps months ago. The value then stays as it is, because an
-                upgrade must not carry out an old grant or deletion.
+            is_decided: The whole history has arrived at once, as from the disk. Its heads were then stored
+                unmerged, and the highest has been in force, perhaps for months. The value stays as it is, because a
+                restart must not carry out an old grant or deletion.
 
         """
         if self._rule is None:

@@ -6,14 +6,18 @@ order and however often copies arrive. A withdrawal stays, so no older copy undo
 `SharedRecords` holds all records of one kind, and writes them to a file. `node.mesh.membership.roster_sync` sends
 changes to all live members at once, and compares the records with those of a member that was away.
 
+A later version may add fields to a record. This one keeps them: it stores and sends such a record as it has arrived,
+and if it changes the record, the unknown fields of the top level stay. It cannot merge those fields, so a new field
+must get its value when the record is created, or together with a field that the previous version knows.
+
 Records change on the membership loop. Any thread may read them.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import GenericAlias
-from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -23,6 +27,8 @@ from node.security.roster import BadRoster
 from state.storage.durable import replace_file
 
 VERSION = 1
+MAX_UNKNOWN_BYTES = 4096
+"""The most bytes of unknown fields that a record keeps, so that it still fits into a message."""
 
 
 class SharedRecord(Protocol):
@@ -46,6 +52,24 @@ R = TypeVar("R", bound=SharedRecord)
 _encode = msgspec.msgpack.Encoder().encode
 
 
+class _ExtendedRecord(NamedTuple):
+    """A record with unknown fields. `encoded`: as it has arrived."""
+
+    record: Any
+    encoded: bytes
+
+    def encode_successor(self, successor: Any) -> bytes:
+        """Encode a later copy of the record, with the unknown fields of this one."""
+        if successor == self.record:
+            return self.encoded
+        fields = msgspec.msgpack.decode(self.encoded)
+        if isinstance(fields, list):
+            known = msgspec.structs.astuple(successor)
+            return _encode([*known, *fields[len(known) :]])
+        unknown = {name: value for name, value in fields.items() if name not in successor.__struct_encode_fields__}
+        return _encode(msgspec.msgpack.decode(_encode(successor)) | unknown)
+
+
 class SharedRecords(Generic[R]):
     """The records of one kind. `path`: where `save` writes them.
 
@@ -61,18 +85,12 @@ class SharedRecords(Generic[R]):
     max_records: ClassVar[int]
     backed_up: ClassVar[bool] = False
     """Whether a backup has these records, and may bring them into another mesh."""
-    is_new_form: ClassVar[bool] = False
-    """Whether the previous version lacks this kind. It is then kept only in memory until the upgrade is final."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
         self._records: Mapping[bytes, R] = {}
-        self.is_upgrade_final: Callable[[], bool] = lambda: True
-        """The node replaces it once it runs, so loading a file never drops a record."""
-
-    @property
-    def may_save(self) -> bool:
-        return not self.is_new_form or self.is_upgrade_final()
+        self._extended: Mapping[bytes, _ExtendedRecord] = {}
+        """By key, the records that have arrived with fields which this version does not know."""
 
     @classmethod
     def load(cls, path: Path, now: float) -> Self:
@@ -90,7 +108,7 @@ class SharedRecords(Generic[R]):
 
     def save(self) -> None:
         """Write the records durably."""
-        if self._path is not None and self.may_save:
+        if self._path is not None:
             replace_file(self._path, self.encode())
 
     def add(self, record: R, now: float) -> None:
@@ -122,9 +140,35 @@ class SharedRecords(Generic[R]):
         try:
             check_packed_depth(records)
             decoded = msgspec.msgpack.decode(records, type=GenericAlias(list, self.record_type))
+            encoded = msgspec.msgpack.decode(records, type=list[msgspec.Raw])
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise BadRoster(f"not {self.label}: {error}") from error
-        return self.merge_records(decoded, now)
+        changed = self.merge_records(decoded, now)
+        self._keep_unknown_fields(map(_ExtendedRecord, decoded, map(bytes, encoded)))
+        return changed
+
+    def _keep_unknown_fields(self, copies: Iterable[_ExtendedRecord]) -> None:
+        """Remember the copies that are longer than this version would encode them, after they have been merged."""
+
+        def rank_copy(copy: _ExtendedRecord) -> tuple[bool, int, bytes]:
+            """Prefer the copy that has won the merge. Among equal ones, all members choose the same."""
+            return copy.record == self._records[copy.record.key], len(copy.encoded), copy.encoded
+
+        extended = {key: copy for key, copy in self._extended.items() if key in self._records}
+        for copy in copies:
+            key = copy.record.key
+            unknown_bytes = len(copy.encoded) - len(_encode(copy.record))
+            if key in self._records and 0 < unknown_bytes <= MAX_UNKNOWN_BYTES:
+                extended[key] = max(copy, extended.get(key, copy), key=rank_copy)
+        self._extended = extended
+
+    def restore_fields(self, records: Iterable[R]) -> list[R | msgspec.Raw]:
+        """Return the records in the form to encode, which has the fields that this version does not know."""
+        extended = self._extended
+        return [
+            msgspec.Raw(extended[record.key].encode_successor(record)) if record.key in extended else record
+            for record in records
+        ]
 
     def get(self, key: bytes) -> R | None:
         return self._records.get(key)
@@ -135,8 +179,8 @@ class SharedRecords(Generic[R]):
         return sorted(records, key=lambda record: (record.kept_until, record.key))
 
     def encode(self) -> bytes:
-        return _encode((VERSION, [record for _, record in sorted(self._records.items())]))
+        return _encode((VERSION, self.restore_fields(record for _, record in sorted(self._records.items()))))
 
     def compute_digest(self, now: float) -> bytes:
         """Return 16 bytes that are equal for equal records."""
-        return hashlib.blake2b(_encode(self.list_records(now)), digest_size=16).digest()
+        return hashlib.blake2b(_encode(self.restore_fields(self.list_records(now))), digest_size=16).digest()

@@ -291,7 +291,7 @@ class DoctorService(Service):
 
     def _diagnose_plugins(self) -> Iterator[Diagnosis]:
         """Yield the versions of each outside plugin. The check "versions" covers the plugins of collect-node."""
-        for key, on_nodes in map_outside_versions(self.host.core, self.host.registry).items():
+        for key, on_nodes in map_outside_versions(self.host.core).items():
             listed = format_node_versions((self.host.node_info[node].name, on_nodes[node]) for node in on_nodes)
             if len(set(on_nodes.values())) == 1:
                 yield Diagnosis(check="plugin versions", state="good", what=f"{key} has version {listed}")

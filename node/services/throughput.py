@@ -28,7 +28,7 @@ SPANS = {"hour": (STEP, 720), "day": (60, 1440), "month": (3600, 720)}
 SERIES = ("records", "bytes", "dead_letters", "runs", "failed_runs")
 """The series of a region. Each step has one more sum after these: the rows that this node has written itself.
 
-A step that 3.4.0 has counted lacks that sum, and 3.4.0 ignores it.
+A stored step may lack that sum.
 """
 SAVE_INTERVAL = 300.0
 
@@ -160,7 +160,7 @@ class ThroughputService(Service):
 
         nodes: dict[str, list[float]] = {}
         for node, rows in written.items():
-            if rows is not None:  # a node of 3.4.0 does not know the call
+            if rows is not None:  # the node has answered
                 nodes[node] = [compute_rate(number, rows.get(number, 0)) for number in range(first, first + length)]
 
         return History(

@@ -54,12 +54,10 @@ from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usa
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.proxies import check_proxies
 from node.spec.rules import (
-    check_new_features,
     check_placement,
     check_rules,
     drop_default_sections,
     require_mode_section,
-    require_upgraded_mesh,
 )
 from node.spec.sinks import split_sinks
 from node.spec.steps import check_steps, check_task_of_steps
@@ -69,6 +67,7 @@ from node.spec.streams import has_stream_keys
 from node.spec.target_templates import MARK
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
+from node.spec.upgrade_gates import check_new_features
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.shared.options.decoding import classify_validation_error
@@ -365,7 +364,6 @@ class SpecChecker:
             self._check_sections(spec, data, problems, single=single)
             return spec
 
-        require_upgraded_mesh("{due}", due_rules.format_pointer(texts[0].path), self.plugins.context, problems)
         due_rules.check_combinations(spec, texts, problems)
         sample = due_rules.build_sample_task(spec, problems)
         has_sample_date = any(dated.place is Place.PATH for dated in texts)

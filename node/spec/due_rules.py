@@ -83,7 +83,7 @@ def _is_misspelt(match: re.Match[str], task: Mapping[str, Any], path: ValuePath)
 
 
 def list_misspelling_warnings(spec: TaskSpec) -> list[str]:
-    """Warn of the misspelt placeholders of a task that an earlier version has accepted."""
+    """Warn of the misspelt placeholders of a stored task. A submit refuses them."""
     return [
         f"{'.'.join(map(str, path))}: {text} is not filled in; {_SPELLING}"
         for path, text in list_misspellings(msgspec.to_builtins(spec))

@@ -30,7 +30,6 @@ from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, NICKNAMES, check_schedule, load_timezone, parse_instant
-from node.spec.stream_sources import list_stream_options
 from plugins.shared.options.texts import walk_texts
 from plugins.traits import get_traits
 
@@ -50,10 +49,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
     It also rewrites the bounds in `spec`, and the sections that have only defaults, in their canonical form.
     """
-    _expand_nicknames(spec, context, problems)
+    _expand_nicknames(spec)
     _check_timing(spec, problems)
-    if spec.description:
-        require_upgraded_mesh("a description", "/description", context(), problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, problems)
     if spec.batch is not None:
@@ -81,47 +78,6 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
     _check_ignored_keys(spec, problems)
     drop_default_sections(spec)
-
-
-def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, problems: SpecProblems) -> None:
-    """Add an error to `problems` for a new feature, if a member runs the previous version, which would misread it.
-
-    Each such feature has a line in `tests/scenarios/new_features.py`.
-    """
-    if names := ", ".join(sorted(context.outdated_nodes)):
-        problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
-
-
-def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
-    """Report the options of a task that the previous version does not know, while a member still runs that version.
-
-    Call it after the source has got the plugin of its connection. The source of a task with `sites` is skipped, because
-    each site checks it.
-    """
-    sources = {}
-    if spec.sites is None:
-        sources["/source"] = spec.source
-    if spec.targets is not None and spec.targets.source:
-        sources["/targets/source"] = spec.targets.source
-
-    for pointer, source in sources.items():
-        tables = [source, *list_stream_options(spec)] if pointer == "/source" else [source]
-        stated = {name for table in tables for name in table}
-        for option in sorted(stated & _list_new_options(source)):
-            require_upgraded_mesh(f"the option {option} of this source", f"{pointer}/{option}", context(), problems)
-
-    if any(get_traits(sink).is_api and "response_actions" in sink for sink in spec.sink):
-        require_upgraded_mesh("response_actions of a sink", "/sink", context(), problems)
-
-
-def _list_new_options(source: PluginTable) -> set[str]:
-    """Return the options that the previous version does not know for this source."""
-    traits = get_traits(source)
-    if traits.is_api:
-        return {"encoding", "proxy", "timezone"}
-    if traits.reads_web or traits.reads_xml:
-        return {"encoding", "proxy"}
-    return {"proxy"} if traits.is_file else set()
 
 
 def find_recurring_key(spec: TaskSpec) -> str | None:
@@ -153,18 +109,15 @@ def _check_deletes(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/expect/hold_deletes_percent", message, remedy="remove it")
 
 
-def _expand_nicknames(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+def _expand_nicknames(spec: TaskSpec) -> None:
     """Replace a schedule such as `@daily` by its five fields, so that nothing else needs to know these names."""
 
-    def expand(schedule: str | None, pointer: str) -> str | None:
-        if schedule is None or schedule.strip().lower() not in NICKNAMES:
-            return schedule
-        require_upgraded_mesh(schedule, pointer, context(), problems)
-        return NICKNAMES[schedule.strip().lower()]
+    def expand(schedule: str | None) -> str | None:
+        return schedule and NICKNAMES.get(schedule.strip().lower(), schedule)
 
-    spec.schedule = expand(spec.schedule, "/schedule")
+    spec.schedule = expand(spec.schedule)
     if spec.diff is not None:
-        spec.diff = msgspec.structs.replace(spec.diff, schedule=expand(spec.diff.schedule, "/diff/schedule"))
+        spec.diff = msgspec.structs.replace(spec.diff, schedule=expand(spec.diff.schedule))
 
 
 def _check_timing(spec: TaskSpec, problems: SpecProblems) -> None:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 
 from collect_node._plugin.changes import TableState
-from collect_node._plugin.faults import FULL_REFRESH, Fault, convert_old_error
+from collect_node._plugin.faults import FULL_REFRESH, Fault
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import TableError
 
@@ -94,7 +94,7 @@ class TableStops:
 
         reason = mask(str(error.narrow())).rstrip(".")
         fault = error.to_fault().mask(mask)
-        refreshes = FULL_REFRESH in (fault.remedies or convert_old_error(reason).remedies)
+        refreshes = FULL_REFRESH in fault.remedies
         waits = refreshes and not is_loading and error.code != MASK_KEY_CODE
 
         if len(reason) > MAX_REASON_LENGTH:  # the remedy is at its end

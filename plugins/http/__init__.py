@@ -28,6 +28,7 @@ If the task does not say where the rows and the next page are:
 Below them:
 
     paging      decides which page to request next
+    old_positions decodes a stored position of any release
     envelope    finds the tokens, flags and totals beside the records
     page_status compares the code in a response with that of the pages which have rows
     empty_pages decides whether a response without rows is an error or an expired login

@@ -232,7 +232,7 @@ class Paginator:
         return looks_past_end and not self.explain_expected_page(state, refused=refused)
 
     def find_page_number(self, state: PageState) -> int | None:
-        """Return the number of a page, counted from 1. The positions of version 3.1.0 may not tell it."""
+        """Return the number of a page, counted from 1. None if its position does not tell it."""
         return state.get("number") or self._count_pages(state)
 
     def explain_expected_page(self, state: PageState, *, refused: bool) -> str:

@@ -42,6 +42,7 @@ from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
+from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter, format_timestamp
@@ -175,7 +176,7 @@ class HttpSource(
 
     async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position: Position = context.resume
-        rest = _decode_position(position)
+        rest = decode_position(position)
         if rest.get("done"):
             return
 
@@ -411,10 +412,3 @@ def _format_now_as_cursor(since: Any, now: str, clock: float) -> Any:
     if key is None or key[0] != NUMBER:
         return now
     return int(clock * 1000) if key[1] > 1e11 else int(clock)
-
-
-def _decode_position(position: Position) -> PageState:
-    """Return a copy of a stored position. Version 3.2.0 has stored some as the second item of a pair."""
-    if isinstance(position, list):
-        _, position = position
-    return dict(position or {})

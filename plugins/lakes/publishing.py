@@ -43,7 +43,7 @@ from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
 MAX_COMMIT_ATTEMPTS = MAX_SCOPE_ATTEMPTS = 10
 SCOPES_FILE = f"{STATE_FOLDER}/sites"
-"""Names the task whose scopes share the table. The file has this name since version 3.0."""
+"""Names the task whose scopes share the table."""
 EXPIRY_INTERVAL = 3600
 """The most seconds between two searches for expired snapshots, while a task commits."""
 TRUNCATION = StagedRows(files=[StagedFile("", "truncation")])

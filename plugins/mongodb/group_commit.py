@@ -222,7 +222,7 @@ class _GroupWriter:
             return self._runs
 
         for run in self._runs:
-            if self._is_joined and run.commit.allows_receipts:
+            if self._is_joined:
                 run.receipt = locate_receipt(run.commit.run.task)
 
         async with self._database.client.start_session() as self._session:

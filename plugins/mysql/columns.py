@@ -44,7 +44,7 @@ class UnknownSyntax(Exception):
 class FormColumn(msgspec.Struct, frozen=True, array_like=True):
     """A column. `collation`: "" unless it holds text. `is_json`: MariaDB checks that its text is JSON.
 
-    `is_copied` is false for MariaDB's own columns. In a form that 3.5.0 has stored, it is also false for invisible
+    `is_copied` is false for MariaDB's own columns. In a stored form, it may also be false for invisible
     columns. That form differs from the catalogue, so the table is loaded again and its copy gains them.
     """
 

@@ -14,7 +14,7 @@ import msgspec
 from collect_node._plugin.context import RaiseAlert, RenewedSecret
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.types import Field
-from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.connections import TlsFiles
 from plugins.entry_points import read_entry_points
 from plugins.shared.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
@@ -22,11 +22,6 @@ from plugins.shared.network.tls import load_tls_files
 from plugins.sql.database import (
     ALIAS,
     Database,
-    DatabaseCatalog,
-    DatabaseEditor,
-    DatabaseReader,
-    DatabaseRole,
-    DatabaseWriter,
 )
 
 ENTRY_POINTS = "collect_node.sql_dialects"
@@ -305,23 +300,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     def create_database(self) -> Database:
         """Create a connection that is not open yet."""
-        db = self.url.dialect.create_database(self)
-        if misplaced := _find_misplaced_methods(type(db)):
-            raise Permanent(
-                f"the SQL dialect {db.name} was written for version 3.0: `{misplaced[0]}` now belongs to the catalog, "
-                "reader, editor or writer of a connection",
-                remedy="upgrade its package",
-                code="plugin",
-            )
-        return db
-
-
-@functools.cache
-def _find_misplaced_methods(dialect: type) -> list[str]:
-    """List the methods that a connection class has in place of its roles. They would never be called."""
-    roles = (DatabaseCatalog, DatabaseReader, DatabaseEditor, DatabaseWriter)
-    names = {name for role in roles for name in dir(role)} - set(dir(DatabaseRole))
-    return sorted(name for name in names if hasattr(dialect, name))
+        return self.url.dialect.create_database(self)
 
 
 class _NamedContext(ssl.SSLContext):

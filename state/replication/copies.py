@@ -30,7 +30,7 @@ from state.replication.replicator import Replicator
 QUERY_INTERVAL = 0.5
 """Seconds between two queries to one node. Shorter: a drain shows its progress in smaller steps."""
 MAX_QUERY_BACKOFF = 30.0
-"""Longest pause, in seconds, between two queries to a node that does not answer. It may run an earlier version."""
+"""Longest pause, in seconds, between two queries to a node that does not answer."""
 MAX_QUERY_SLOTS = 512
 """The most slots that one `CopyQuery` asks about. Such a query has about 64 KiB."""
 COPIES_BEFORE_STOP = 2

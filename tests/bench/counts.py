@@ -98,7 +98,7 @@ class _Clients:
     def __init__(self, apps: Sequence[NodeApp], batch: int, count: int, *, keys: Iterator[str] | None) -> None:
         self._keys = keys
         self._apps, self._batch, self._loop, self._sent = apps, batch, asyncio.get_running_loop(), 0
-        self._path, media = ("/v1/tasks/batch", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
+        self._path, media = ("/v1/tasks/bulk", "x-ndjson") if batch > 1 else ("/v1/tasks", "json")
         token, address = apps[0].api_token.path.read_text().strip(), apps[0].url.removeprefix("http://")
         self._headers = {"Authorization": f"Bearer {token}", "Content-Type": f"application/{media}"}
         self._clients = [http.client.HTTPConnection(address, timeout=TIMEOUT) for _ in range(count)]

@@ -124,7 +124,7 @@ async def measure_replica_lag(rate: float, seconds: float) -> tuple[float, float
             waiting: set[asyncio.Task[BulkSubmitResult]] = set()
             for number, body in enumerate(bodies):
                 await asyncio.sleep(began + number * BATCH / rate - time.monotonic())
-                submit_one = clients[number % len(clients)].submit_batch(body, durability=2)
+                submit_one = clients[number % len(clients)].submit_bulk(body, durability=2)
                 waiting.add(asyncio.create_task(submit_one))
             answers = await asyncio.gather(*waiting)
             took = time.monotonic() - began

@@ -59,7 +59,7 @@ async def measure_lists(title: str, specs: list[dict[str, Any]]) -> tuple[float,
         async with AsyncClient([node.url]) as client:
             await client.control_node(node.app.me, "pause")
             for first in range(0, len(specs), 5000):
-                await client.submit_batch(b"\n".join(map(msgspec.json.encode, specs[first : first + 5000])))
+                await client.submit_bulk(b"\n".join(map(msgspec.json.encode, specs[first : first + 5000])))
 
             plain = await measure_cpu(node, client.list_tasks)
             print(f"{title}: a plain page takes {plain * 1000:.1f} ms")

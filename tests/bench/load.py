@@ -131,7 +131,7 @@ class TaskBenchmark:
             order = [*urls[first % len(urls) :], *urls[: first % len(urls)]]
             async with AsyncClient(order, self.token or "") as client:
                 for body in waiting:
-                    answer = await client.submit_batch(body, durability=self.durability)
+                    answer = await client.submit_bulk(body, durability=self.durability)
                     self.ids += [ref for ref in answer.ids if ref is not None]
                     self.achieved_durability = min(self.achieved_durability, answer.durability)
 

@@ -25,7 +25,7 @@ async def main(folder: Path) -> None:
             return (await client.get_cluster()).tasks.get("succeeded") == TASKS
 
         for _ in range(TASKS // BATCH):
-            await client.submit_batch(LINE * BATCH)
+            await client.submit_bulk(LINE * BATCH)
         await wait_until(have_all_ended, "all tasks have ended", 600, 1)
         async with launch_chromium() as browser, new_tab(browser) as tab:
             await tab.sign_in(mesh.nodes[0].url, client)

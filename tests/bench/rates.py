@@ -124,7 +124,7 @@ async def _submit_batches(urls: Sequence[str], tasks: int, batch: int) -> float:
     async def send(number: int) -> None:
         async with AsyncClient([urls[number % len(urls)]]) as client:
             for body in bodies:
-                answer = await client.submit_batch(body, durability=min(2, len(urls)))
+                answer = await client.submit_bulk(body, durability=min(2, len(urls)))
                 assert answer.accepted == batch
 
     began = time.monotonic()

@@ -49,7 +49,7 @@ async def _submit_flood(owner: AsyncClient, tenant: str, count: int) -> None:
     """The tasks wait until the quota `running` is removed."""
     await create_tenant(owner, tenant, running=0)
     for _ in range(count // REQUEST):
-        await owner.submit_batch(b"\n".join([encode({**TASK, "tenant": tenant})] * REQUEST))
+        await owner.submit_bulk(b"\n".join([encode({**TASK, "tenant": tenant})] * REQUEST))
 
 
 async def _read_usage(owner: AsyncClient, quota: str) -> Counter[str]:

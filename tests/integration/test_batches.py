@@ -86,7 +86,7 @@ async def test_a_generated_batch_leaves_out_what_a_stated_one_refuses(client: As
     first = await client.request("POST", "/v1/tasks/bulk", BulkSubmitResult, body=body, media=NDJSON, key="k")
     generated, own = first.batches["default"]
     assert (first.accepted, own, list(first.unbatched)) == (4, "own", [first.ids[1]])
-    assert await client.submit_batch(body, key="k") == first
+    assert await client.submit_bulk(body, key="k") == first
     assert (await finish(client, generated)).total == 2
 
     second = await client.submit_bulk(body)

@@ -39,4 +39,4 @@ async def test_the_durability_of_a_request_overrides_the_setting(
                 apps[1].driver, "send", lambda to, message: isinstance(message, StoredAck) or send(to, message)
             )
         async with AsyncClient([apps[0].url], timeout=NEVER) as client, asyncio.timeout(HANG_TIMEOUT):  # no second try
-            assert (await client.submit_batch(TASK, durability=asked)).durability == disks
+            assert (await client.submit_bulk(TASK, durability=asked)).durability == disks

@@ -14,6 +14,7 @@ from node.services.resources.service import ResourceService
 from node.terminal.failures import FAILED, PARTLY
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.new_features import BUCKET, PATH_STYLE
 from tests.support.command_line import Capture, run_cli
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -125,10 +126,9 @@ async def test_a_new_option_cannot_be_added_beside_an_outdated_node(
 ) -> None:
     monkeypatch.setattr(host.app.health, "_list_outdated_nodes", lambda _: ["old"])
     monkeypatch.setattr(host.app.health, "outdated_nodes", ["old"])
-    source = {"plugin": "http", "url": "http://127.0.0.1:9/a"}
-    spec = project.build_task(0) | {"source": source, "schedule": "0 0 1 1 *"}
+    spec = project.build_task(0) | {"source": BUCKET, "schedule": "0 0 1 1 *"}
     async with AsyncClient(host.url) as client:
         task = await client.submit_task(spec)
         await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"limits": {"rate": 5}})
         with pytest.raises(ProblemError, match="upgrade old"):
-            await client.replace_task(task.id, spec | {"source": source | {"timezone": "UTC"}})
+            await client.replace_task(task.id, spec | {"source": PATH_STYLE})

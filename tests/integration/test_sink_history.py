@@ -395,7 +395,7 @@ async def test_small_tasks_with_the_same_key_in_another_mesh_are_stopped(
     lines = [json.dumps({"source": {"plugin": "bench", "records": 2}, "sink": sink}) for sink in sinks]
     for node, state in zip(meshes, ["succeeded", "failed"], strict=True):
         async with AsyncClient([node.url]) as client:
-            batch = await client.submit_batch("\n".join(lines).encode(), key=copy.name)
+            batch = await client.submit_bulk("\n".join(lines).encode(), key=copy.name)
             assert [(await wait_for_task(client, task)).state for task in batch.ids if task] == [state] * 4
 
 

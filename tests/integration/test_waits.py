@@ -80,7 +80,7 @@ async def test_an_event_ends_a_wait_through_any_node(
 ) -> None:
     listeners = [list(app.core.listeners) for app in apps]
     gate = hold_back_jobs(apps, monkeypatch)
-    bulk = (await client.submit_batch(b"\n".join([json.dumps(SPEC).encode()] * 20))).ids
+    bulk = (await client.submit_bulk(b"\n".join([json.dumps(SPEC).encode()] * 20))).ids
     manual = await client.submit_task(MANUAL)
     cancelled = await client.submit_task({**MANUAL, "name": "cancelled"})
     deleted = await client.submit_task({**MANUAL, "name": "deleted"})

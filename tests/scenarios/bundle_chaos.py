@@ -42,7 +42,7 @@ class BundledTasks:
         rest = {"sink": {"plugin": "small", "folder": str(self.mesh.root)}}
         specs = [{"source": {"plugin": "small", "trouble": task_trouble}, **rest} for task_trouble in troubles]
         async with self.mesh.nodes[0].open_client() as client:
-            answer = await client.submit_batch(b"\n".join(map(msgspec.json.encode, specs)))
+            answer = await client.submit_bulk(b"\n".join(map(msgspec.json.encode, specs)))
             assert not answer.rejected
             self.troubles.update(zip(map(str, answer.ids), troubles, strict=True))
             if trouble == "endless":

@@ -102,7 +102,7 @@ async def submit_backlog(node: Node, rng: random.Random) -> None:
             json.dumps(spec | {"source": spec["source"] | {"null": [rng.randbytes(TEXT).hex()]}}) for spec in specs
         ]
         async with node.open_client() as client:
-            answer = await client.submit_batch("\n".join(lines).encode())
+            answer = await client.submit_bulk("\n".join(lines).encode())
         assert answer.accepted == LINES, answer.rejected[:1]
 
 

@@ -106,7 +106,7 @@ class Load:
                 if single:
                     ids = [(await client.submit_task(SPEC, key=key)).id]
                 else:
-                    answer = await client.submit_batch(body, key=key)
+                    answer = await client.submit_bulk(body, key=key)
                     assert not answer.rejected, answer
                     ids = [task for task in answer.ids if task is not None]
             except (Unreachable, ProblemError) as error:

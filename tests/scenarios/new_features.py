@@ -1,16 +1,16 @@
 """The features that the previous release would misread. A mesh refuses them until all its nodes are upgraded.
 
-`make upgrade-test` tries each of them. A feature that calls `require_upgraded_mesh` adds one line to `NEW_FEATURES`.
-After a release, raise `PREVIOUS_VERSION` and empty the list.
+`make upgrade-test` tries each of them. A gate in `node.spec.upgrade_gates` adds one line to `NEW_FEATURES`. After a
+release, raise `PREVIOUS_VERSION` and empty the list.
 """
 
 from typing import Any, NamedTuple
 
-PREVIOUS_VERSION = "3.4.0"
+PREVIOUS_VERSION = "3.5.0"
 PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
-PROXY = "office"
 API = {"plugin": "http", "url": "http://127.0.0.1:9/"}
-ACCEPT = {"status": 200, "action": "accept"}
+BUCKET = {"plugin": "csv", "path": "s3://shop/orders.csv", "s3": {"endpoint": "http://127.0.0.1:9"}}
+PATH_STYLE = BUCKET | {"s3": BUCKET["s3"] | {"addressing_style": "path"}}
 
 
 class NewFeature(NamedTuple):
@@ -21,11 +21,13 @@ class NewFeature(NamedTuple):
 
 
 NEW_FEATURES = [
-    NewFeature("/source/proxy", {"source": API | {"proxy": PROXY}}),
-    NewFeature("/source/encoding", {"source": API | {"encoding": "gbk"}}),
-    NewFeature("/source/timezone", {"source": API | {"timezone": "+08:00"}}),
-    NewFeature("/sink", {"sink": API | {"response_actions": [ACCEPT]}}),
-    NewFeature("/source/params/day", {"source": API | {"params": {"day": "{due-1d:%F}"}}}),
-    NewFeature("/schedule", {"schedule": "@yearly"}),
-    NewFeature("/description", {"description": "每日订单"}),
+    NewFeature("/source/s3/addressing_style", {"source": PATH_STYLE}),
+    NewFeature("/sink/s3/addressing_style", {"sink": PATH_STYLE}),
 ]
+OLD_FEATURES = [
+    {"source": BUCKET},
+    {"source": API | {"encoding": "gbk", "timezone": "+08:00", "params": {"day": "{due-1d:%F}"}}},
+    {"sink": API | {"response_actions": [{"status": 200, "action": "accept"}]}},
+    {"schedule": "@yearly", "description": "每日订单"},
+]
+"""Settings that were new in the previous release. An upgrade must not refuse them."""

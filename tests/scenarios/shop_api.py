@@ -94,7 +94,7 @@ def make_task(number: int, **sink: Any) -> dict[str, Any]:
 
 
 async def submit_tasks(client: AsyncClient, tasks: Iterable[dict[str, Any]]) -> list[str]:
-    answer = await client.submit_batch(msgspec.json.Encoder().encode_lines(list(tasks)))
+    answer = await client.submit_bulk(msgspec.json.Encoder().encode_lines(list(tasks)))
     assert not answer.rejected
     return list(map(str, answer.ids))
 

@@ -40,7 +40,7 @@ class SlowServer:
             {"source": {"plugin": "http", "url": url, "timeout": 600}, "sink": {"plugin": "discard"}} for url in urls
         ]
         async with node.open_client() as client:
-            result = await client.submit_batch(msgspec.json.Encoder().encode_lines(specs))
+            result = await client.submit_bulk(msgspec.json.Encoder().encode_lines(specs))
         assert not result.rejected, result.rejected[0]
 
     async def finish_urls(self, node: Node, *, other_tasks: int = 0) -> None:

@@ -21,7 +21,7 @@ async def test_a_successor_sends_one_marked_repeat(tmp_path: Path) -> None:
             silence = await client.request("POST", "/v1/silences", Silence, body=encode({"expires": "1h"}))
             receiver = {"url": inbox.url, "tenant": "default"}
             await configure_alerts(client, {"wait": 2, "resolve_after": "1h", "receivers.ops": receiver})
-            await client.submit_batch(b"\n".join(encode({**FAILING, "name": f"t{n}"}) for n in range(200)))
+            await client.submit_bulk(b"\n".join(encode({**FAILING, "name": f"t{n}"}) for n in range(200)))
             await wait_for_alert(client, "200 tasks failed")
             assert inbox.requests == []
 

@@ -51,7 +51,7 @@ async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_p
         a, b, c = mesh.nodes
         body = "\n".join(map(make_spec_line, range(TASKS))).encode()
         async with AsyncClient([a.url]) as client:
-            answer = await client.submit_batch(body, key="bulk")
+            answer = await client.submit_bulk(body, key="bulk")
         ids = [ref for ref in answer.ids if ref is not None]
         assert len(ids) == TASKS
         named = await submit_task(b, {**json.loads(make_spec_line(0)), "name": "kept"})
@@ -71,7 +71,7 @@ async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_p
                 if (cursor := page.next) is None:
                     break
             assert sorted(listed) == sorted([*ids, named.id])
-            again = await client.submit_batch(body, key="bulk")  # the archive knows the key
+            again = await client.submit_bulk(body, key="bulk")  # the archive knows the key
             assert again.ids == answer.ids
             await client.delete_task(ids[3])
         await wait_for_counts(a, succeeded=TASKS)
@@ -163,7 +163,7 @@ async def test_a_newcomer_gets_the_archive_and_serves_it_alone(tmp_path: Path) -
     async with Mesh(tmp_path, ("a", "b")) as mesh:
         a, b = mesh.nodes
         async with AsyncClient([a.url]) as client:
-            answer = await client.submit_batch("\n".join(map(make_spec_line, range(TASKS))).encode(), key="bulk")
+            answer = await client.submit_bulk("\n".join(map(make_spec_line, range(TASKS))).encode(), key="bulk")
         ids = [ref for ref in answer.ids if ref is not None]
         await wait_for_end(a, ids[-1])
         await wait_until_archived([a, b], 3)

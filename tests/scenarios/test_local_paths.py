@@ -51,7 +51,7 @@ async def test_a_path_follows_the_placement_and_other_tasks(tmp_path: Path) -> N
         assert "root default is not shared: the task uses the folder on node b" in str(second.warnings)
         _, unchanged = await client.apply_task(make_spec("./one.db", name="second"))
         assert "is not shared" not in str(unchanged.warnings)
-        bulk = await client.submit_batch("\n".join(json.dumps(make_spec(f"{disk}.db", disk)) for disk in "ab").encode())
+        bulk = await client.submit_bulk("\n".join(json.dumps(make_spec(f"{disk}.db", disk)) for disk in "ab").encode())
         for ref in ("via-a", "via-b", "first", "second", *bulk.ids):
             assert (await wait_for_end(a, str(ref))).state == "succeeded"
         assert len(list_hosts(tmp_path, "race.db")) == 1

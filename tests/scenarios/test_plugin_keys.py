@@ -15,7 +15,7 @@ from tests.support.waiting import HANG_TIMEOUT
 pytestmark = [pytest.mark.processes, pytest.mark.core]
 
 IGNORING_CODE = "\nAcmeSource.may_have_batch_keys = False\n"
-"""Makes the node treat the source as version 3.4.0 does. `make upgrade-test` uses that version itself."""
+"""Makes the node ignore the key in the batches, as version 3.4.0 did."""
 
 
 class Copy:

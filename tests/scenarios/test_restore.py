@@ -33,7 +33,7 @@ COPY = {
 async def _submit_forever(client: AsyncClient, sent: list[tuple[int, Any]]) -> None:
     """`sent`: when each request began, and its tasks."""
     while True:
-        sent.append((read_wall_ms(), (await client.submit_batch(f"{json.dumps(SHORT)}\n".encode() * 10)).ids))
+        sent.append((read_wall_ms(), (await client.submit_bulk(f"{json.dumps(SHORT)}\n".encode() * 10)).ids))
         await asyncio.sleep(0.3)
 
 

@@ -58,7 +58,7 @@ class SmallTasks:
         sources = ({"plugin": "http", "url": f"{self.api}{self.count + number}"} for number in range(more))
         lines = [msgspec.json.encode({"source": source, "sink": sink}) for source in sources]
         async with self.node.open_client() as client:
-            self.count += (await client.submit_batch(b"\n".join(lines))).accepted
+            self.count += (await client.submit_bulk(b"\n".join(lines))).accepted
 
     async def wait_for_success(self) -> None:
         async def have_succeeded() -> bool:

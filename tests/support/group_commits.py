@@ -1,15 +1,17 @@
 """Runs small jobs as a worker process does, so that their commits into one table are grouped."""
 
 import dataclasses
+import re
 import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, PluginOptions, Record, Source
-from node.core.protocol.jobs import SHORT_RECEIPTS_PROTOCOL, JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import JobKey, JobReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -65,8 +67,6 @@ class Worker:
     async def run(
         self, task: str, *pages: list[Record], sink: dict[str, Any] | None = None, **fields: Any
     ) -> JobReport:
-        fields.setdefault("is_mesh_upgraded", True)
-        fields.setdefault("mesh_protocol", SHORT_RECEIPTS_PROTOCOL)
         reports: list[JobReport] = []
         await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run(handle_job)
         return reports[-1]
@@ -98,3 +98,8 @@ def create_worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> W
 def count_stored(report: JobReport) -> int:
     assert report.state == "done", report.error
     return (report.initial_records or 0) + report.counts.written
+
+
+def forbid_receipts():
+    """Return a context in which each task stores a state of its own, as the first task of a submission does."""
+    return mock.patch("plugins.shared.tables.receipts._TASK_ID", re.compile("(?!)"))

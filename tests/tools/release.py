@@ -34,12 +34,9 @@ from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog, wait_for_limits
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, PROXY
+from tests.scenarios.new_features import API, NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
 from tests.scenarios.versions import build_later_version
 from tests.scenarios.worker_kills import HOLD, HOLD_COMMITS
-from tests.support.keyed_source import CODE as KEYED_SOURCE
-from tests.support.keyed_source import KeyedDatabase, read_rows
-from tests.support.outside_plugins import install_plugin
 from tests.tools.wheel import SOURCE, run_command
 
 VERSION = tomllib.loads((SOURCE / "pyproject.toml").read_text())["project"]["version"]
@@ -296,13 +293,17 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
 
     await replace_program(pair, a, programs[1])
     await run_task(a, PLAIN_TASK | {"name": "plain"})
+    await run_collect(a, "connections add office socks5://127.0.0.1:9")
+    for number, settings in enumerate([*OLD_FEATURES, {"source": API | {"proxy": "office"}}]):
+        await submit_task(a, PLAIN_TASK | {"name": f"old-{number}"} | settings)
+    async with a.open_client() as client:
+        await client.submit(PLAIN_TASK | {"name": "delayed"}, delay="1d")
     for line, pointer in commands:
         refusal = rf"{pointer}: .* needs this version on all nodes\s+remedy: upgrade {b.name}\b"
         with pytest.raises(AssertionError, match=refusal):
             await run_collect(a, line)
 
     await finish_upgrade(pair, b, programs[1])
-    await run_collect(a, f"connections add {PROXY} socks5://127.0.0.1:9")
     for line, _ in commands:
         await run_collect(a, line)
 
@@ -404,48 +405,6 @@ async def test_upgrade_of_a_half_finished_batch(
     assert sorted(stored) == list(range(tasks))
 
 
-async def test_upgrade_keeps_the_mode_of_a_plugins_copy(tmp_path: Path, programs: tuple[Path, Path]) -> None:
-    """Version 3.4.0 ignores a key in the batches of a source. Such a key counts only once all nodes are upgraded."""
-    database = KeyedDatabase(tmp_path / "source.db")
-    mesh = Mesh(tmp_path, "ab")
-    for node in mesh.nodes:
-        node.program = programs[0]
-        node.tree = install_plugin(tmp_path / "site", KEYED_SOURCE.replace("    def collect", "    async def collect"))
-    a, b = mesh.nodes
-
-    async def run_task(name: str, *, full_refresh: bool = False) -> str:
-        database.change_rows()
-        task = {
-            "name": name,
-            "mode": "incremental",
-            "incremental": {"field": "version"},
-            "source": {"plugin": "acme", "url": database.url, "table": "items"},
-            "sink": {"plugin": "sqlite", "path": f"{name}.db", "table": "items"},
-        }
-        async with a.open_client() as client:
-            await client.run(task, full_refresh=full_refresh, yes=True)
-            shown = await client.get_task(name)
-        return " ".join([*shown.warnings, *(warning for stream in shown.streams for warning in stream.warnings)])
-
-    async with mesh:
-        if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
-            pytest.skip(f"only version {PREVIOUS_VERSION} ignores the key")
-        await run_task("old")
-        await replace_program(mesh, a, programs[1])
-        for name in ("old", "mixed", "mixed", "old"):
-            assert "the copy has no key" in await run_task(name)
-
-        await finish_upgrade(mesh, b, programs[1])
-        for name in ("old", "mixed"):
-            assert "was begun without it" in await run_task(name)
-            assert not await run_task(name)
-            assert len(read_rows(mesh.root / f"{name}.db")) > len(read_rows(database.path))
-
-            assert not await run_task(name, full_refresh=True)
-            assert not await run_task(name)
-            assert read_rows(mesh.root / f"{name}.db") == read_rows(database.path)
-
-
 async def test_upgrade_recognises_the_commits_of_single_tasks(
     pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str
 ) -> None:
@@ -488,8 +447,6 @@ async def test_upgrade_recognises_the_commits_of_single_tasks(
         items.handler = answer_item
         for program in (new, old, new):
             await lose_report(program)
-        if (await fetch_cluster(a)).nodes[0].version == PREVIOUS_VERSION and find_previous_release():
-            assert count_short_receipts() == 0
 
         await finish_upgrade(pair, a, new)
         await lose_report(new)
@@ -632,7 +589,7 @@ async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], 
 
 
 async def test_upgrade_with_concurrent_changes(pair: Mesh, programs: tuple[Path, Path]) -> None:
-    """Both versions apply what the new one has merged. The new files appear only after the last upgrade."""
+    """Both versions apply what the new one has merged."""
     old, new = programs
     a, b = pair.nodes
     new_files = ("conflicts", "secret-history", "token-history")
@@ -666,7 +623,6 @@ async def test_upgrade_with_concurrent_changes(pair: Mesh, programs: tuple[Path,
         await client.store_secret("KEY", "made-up-new")
         await client.delete_secret("KEY")
     assert "(merge)" in await run_collect(a, "config history")
-    assert not [name for name in new_files if (b.data / name).exists()]
 
     await replace_program(pair, b, old)
     async with b.open_client() as client:

@@ -34,4 +34,3 @@ def test_a_rate_that_is_not_reported_is_not_zero() -> None:
     last_load = {"written_per_s": 20.0, "tasks_per_s": 2.0}
     (sample,) = add_overview(EMPTY_TIMELINE, make_overview(0, a=10, silent=None), [last_load]).values()
     assert (sample.rows, sample.missing_rows, sample.missing_tasks) == ({"id-a": 10}, 20, 2)
-    assert sample.failed is None, "like one of version 3.4.0, this node does not report its failures"

@@ -47,15 +47,9 @@ def is_large_mesh(cluster: Cluster) -> bool:
 
 
 def list_regions(cluster: Cluster) -> list[Region]:
-    """List the regions, beginning with that of the answering node. A node of version 3.4.0 reports none."""
-    regions = {region.name: region for region in cluster.regions}
-    for name in {node.region for node in cluster.nodes} - regions.keys():
-        nodes = [node for node in cluster.nodes if node.region == name]
-        live = sum(node.state == "alive" for node in nodes)
-        regions[name] = Region(name=name, state="reachable", nodes=len(nodes), live_nodes=live)
-
+    """List the regions, beginning with that of the answering node."""
     own = find_own_region(cluster)
-    return sorted(regions.values(), key=lambda region: (region.name != own, region.name))
+    return sorted(cluster.regions, key=lambda region: (region.name != own, region.name))
 
 
 def find_own_region(cluster: Cluster) -> str:
@@ -72,7 +66,7 @@ def assign_node_colours(cluster: Cluster) -> dict[str, int]:
     if is_large_mesh(cluster):
         by_region = assign_region_colours(cluster)
         return {node.id: by_region[node.region] for node in cluster.nodes}
-    # A node of version 3.4.0 reports no colours, and its page goes by position.
+    # A node that has not picked a colour yet goes by its position, as on the web page.
     return {node.id: position if node.colour is None else node.colour for position, node in enumerate(cluster.nodes)}
 
 

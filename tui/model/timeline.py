@@ -50,12 +50,11 @@ def read_row_rate(load: Load) -> float:
 def add_overview(timeline: Timeline, overview: MeshOverview, missing: Collection[Load]) -> Timeline:
     """Add the present rates. `missing` has the last loads of the nodes that do not answer, but may still work."""
     loads = {node.id: node.load for node in overview.nodes if node.load}
-    knows_failures = all("failed_per_s" in load for load in loads.values())  # version 3.4.0 does not report them
     rows = {node: read_row_rate(load) for node, load in loads.items()}
     sample = Sample(
         rows=rows if overview.tenant is None else {ALL_NODES: overview.records_per_s},
         tasks=overview.tasks_per_s,
-        failed=sum(load["failed_per_s"] for load in loads.values()) if knows_failures else None,
+        failed=sum(load.get("failed_per_s", 0.0) for load in loads.values()),
         missing_rows=sum(map(read_row_rate, missing)),
         missing_tasks=sum(load.get("tasks_per_s", 0.0) for load in missing),
     )
@@ -73,7 +72,7 @@ def add_history(timeline: Timeline, history: History) -> Timeline:
 
     def build_sample(index: int) -> Sample:
         rows = {node: values[index] for node, values in history.nodes.items()}
-        # The history of a node of version 3.4.0 has only the rows of the tasks that it has scheduled.
+        # The nodes that have written the rows of this step may be gone.
         if not any(rows.values()):
             rows = {ALL_NODES: sum(series["records"][index] for series in regions)}
         tasks, failed = (sum(series[name][index] for series in regions) for name in ("runs", "failed_runs"))

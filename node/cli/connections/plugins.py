@@ -126,7 +126,7 @@ def _describe_plugin(info: "PluginInfo") -> Iterator[str]:
         "tested": info.tested or None,
     }
     yield f"{role} {info.name}: {info.description}\n{format_pairs(head)}"
-    if not info.options:  # its node runs version 3.4.0, or has not answered
+    if not info.options:  # its node has not answered
         yield f"Its options are not known here; run `collect plugins show {info.name}` on a host that has it."
         return
 

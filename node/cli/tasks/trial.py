@@ -212,10 +212,19 @@ async def _run_trial(
 ) -> "Sample":
     from node.core.protocol.jobs import JobStep
     from node.execution.jobs.trial import read_sample
+    from node.targets.trial import narrow_to_target
 
     step = JobStep("source", checked.spec.source["plugin"])
     async with open_job(job, config, connections, step) as plugins:
-        return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream, target=target)
+        return await read_sample(
+            plugins,
+            max_records,
+            timeout=TRIAL_TIMEOUT,
+            queues=True,
+            choose_target=narrow_to_target,
+            stream=stream,
+            target=target,
+        )
 
 
 def _format_value(value: Any) -> str:

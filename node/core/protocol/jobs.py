@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Literal, NotRequired, TypedDict, TypeVar
 import msgspec
 
 from collect_node._plugin.data import Token
-from collect_node._plugin.faults import Fault, add_old_fault
+from collect_node._plugin.faults import Fault
 from collect_node._plugin.notices import Notices, merge_notices
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Range, ShardPlan, Since
@@ -144,11 +144,6 @@ UNLEASED_KINDS = frozenset(JobKind) - {
     JobKind.PLAN, JobKind.SHARD, JobKind.PUBLISH, JobKind.SOLO, JobKind.STEPS, JobKind.WARM
 }  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
-
-SHORT_RECEIPTS_PROTOCOL = 9
-"""The first protocol whose nodes read `plugins.sql.writing.short_receipts`."""
-BATCH_KEY_PROTOCOL = 9
-"""The protocol from which on sinks upsert by a key that a source declares only in its batches."""
 
 
 class JobStep(msgspec.Struct, frozen=True, gc=False):
@@ -390,9 +385,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             rows; see `JobInfo._should_replace`.
         load_ms: The `InternalContext.load_time`, in Unix milliseconds. 0 stands for the time at which the job starts.
         bookmarks: The bookmark to leave for each stream. Only `collect copy` sets it, if its sink keeps bookmarks.
-        is_mesh_upgraded: Whether the job may write the stored forms of protocol 8. It is true for every lease of a
-            mesh, unless a steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
-        mesh_protocol: The newest protocol that all nodes spoke when the job was leased. Version 3.4.0 does not send it.
 
     Where and how fast to run:
         host: The name of the node that runs the job, for errors that the job stores itself. Empty for a task in a
@@ -489,10 +481,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host: str = ""
     target_reloads: dict[str, int] = {}
     batch: TaskBatchMembership | None = None
-    is_mesh_upgraded: bool = False
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
-    mesh_protocol: int = 8
     due_ms: int = 0
     undated_spec: bytes = b""
 
@@ -673,10 +663,6 @@ class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     error: str = ""
     code: str = ""
     fault: Fault | None = None
-
-    def __post_init__(self) -> None:
-        if self.error and self.fault is None:
-            add_old_fault(self, self.error, self.code)
 
 
 class ProgressReport(BaseReport, frozen=True, kw_only=True, tag=True):

@@ -62,7 +62,6 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
         bindings: Maps a secret to the only hosts to which it may be sent.
         root_errors: Maps a root to the reason why the node cannot use it.
         outside_options: Maps "kind:name" of each plugin that is not part of collect-node to the names of its options.
-            A node of version 3.4.0 leaves it empty.
         outside_outlines: Maps the same plugins to what their classes declare; see `plugins.outlines`.
 
     """
@@ -120,8 +119,7 @@ class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeed
 
     Attributes:
         has_waited: No longer read. It keeps the position of the later fields.
-        sizes: The bytes that each job has read, which replace `counts.bytes`. Only sent for a lease with
-            `is_mesh_upgraded`.
+        sizes: The bytes that each job has read, which replace `counts.bytes`. Empty if all have read that many.
 
     """
 
@@ -212,7 +210,7 @@ class NameClaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
     Attributes:
         version: A number that grows with every command for the tasks of that name.
-        digest: A hash of the current definitions of these tasks. Version 3.4.0 sends none.
+        digest: A hash of the current definitions of these tasks.
 
     """
 

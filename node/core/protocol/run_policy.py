@@ -33,11 +33,6 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
     """
-    writes_newest_forms: bool
-    """Whether sinks may store the newest forms that the mesh's protocol allows.
-
-    This is false for a command, so that the user can go back to any earlier version.
-    """
     default_attempts: int
     """The number of attempts for a task that does not set it.
 
@@ -50,7 +45,6 @@ TASK_POLICY = RunPolicy(
     tracks_edits=True,
     inspects_sinks_first=False,
     shares_target_list=True,
-    writes_newest_forms=True,
     default_attempts=DEFAULT_ATTEMPTS,
 )
 COPY_POLICY = RunPolicy(
@@ -58,6 +52,5 @@ COPY_POLICY = RunPolicy(
     tracks_edits=False,
     inspects_sinks_first=True,
     shares_target_list=False,
-    writes_newest_forms=False,
     default_attempts=5,
 )

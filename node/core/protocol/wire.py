@@ -16,6 +16,7 @@ from collect_node._plugin.data import Token
 from collect_node._plugin.faults import Fault
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.schema.access import TenantPolicy
+from gossip.versions import OLDEST_PROTOCOL
 from node.core.protocol.jobs import (
     BookmarkDraft,
     DeadLetter,
@@ -108,12 +109,12 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     has_outdated_nodes: bool = False
     """No longer read. It keeps the position of the later fields."""
     batch: TaskBatchMembership | None = None
-    is_mesh_upgraded: bool = False
-    """Whether the job may write the stored forms of protocol 8. A later protocol needs a field of its own."""
+    is_mesh_upgraded: bool = True
+    """Only the previous protocol reads this field and `mesh_protocol`. It writes its newest forms with these values."""
     selectors: Fields = {}
     base: Totals | None = None
     plugin_versions: dict[str, str] = {}
-    mesh_protocol: int = 8
+    mesh_protocol: int = OLDEST_PROTOCOL
     due_ms: int = 0
     undated_spec: bytes = b""
 

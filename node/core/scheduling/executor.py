@@ -430,8 +430,7 @@ class Executor:
                 jobs.difference_update(bundled_keys)
                 successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
 
-        if bundle.first.is_mesh_upgraded:
-            successes = _merge_successes(successes)
+        successes = _merge_successes(successes)
         for success in successes:
             count = len(success.keys)
             self.places.add_jobs(bundle.first, -count)

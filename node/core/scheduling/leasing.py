@@ -263,8 +263,6 @@ class Leasing:
             is_first_run=True,
             load_ms=self._scheduler.wall_ms,
             is_command=self._scheduler.is_command,
-            is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
-            mesh_protocol=self._scheduler.mesh_protocol,
             past=build_initial_past(submission, self._scheduler.mesh_id),
             checkpoint_key=_choose_checkpoint_key(submission) if spec.transform else "",
             batch=_find_batch_membership(submission),
@@ -323,8 +321,6 @@ class Leasing:
             job,
             checkpoint_key=_choose_checkpoint_key(task.submission, task.desired.checkpoint_key),
             host=self._scheduler.get_node_name(node),
-            is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
-            mesh_protocol=self._scheduler.mesh_protocol,
             batch=_find_batch_membership(task.submission),
             plugin_versions=run.plugin_versions,
         )

@@ -12,7 +12,6 @@ from pyroaring import BitMap
 from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
-from gossip.versions import PROTOCOL
 from node.core.protocol.effects import Effect, Notice
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.core.scheduling.eligibility import NodeInfoTable
@@ -54,8 +53,6 @@ class SchedulerState:
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
     """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
-    mesh_protocol = PROTOCOL
-    """The newest protocol that the whole mesh speaks; see `Core.protocol`."""
 
     def __init__(
         self,

@@ -6,7 +6,7 @@ from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import BATCH_KEY_PROTOCOL, FailedReport, JobReport
+from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.bulk_commands import (
@@ -821,7 +821,7 @@ class Steward:
         sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
         sharded = sharded or has_endpoints(spec)
         # Only a plan can record the key that a source declares in its batches.
-        if self._needs_batch_key(spec) and self.scheduler.mesh_protocol >= BATCH_KEY_PROTOCOL:
+        if self._needs_batch_key(spec):
             sharded = True
         run = create_run(
             task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_diff_task(spec)

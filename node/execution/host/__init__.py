@@ -16,6 +16,7 @@
     plugins            creates and initializes the plugins that a task names
     outside_errors     attributes an exception or a hang to the outside plugin that has caused it
     endpoint_source    presents the endpoints of an API as one source with several streams
+    one_result         declares the source of a task whose targets are written as one result
     buffer_sink        the sink of a task at a site, which commits into the buffer of its node
     buffer_calls       the calls of that sink to its node
     plugin_context     what a plugin can use: rate limit, counters, named locks

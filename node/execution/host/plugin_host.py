@@ -13,6 +13,7 @@ from node.core.protocol.jobs import Job
 from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
+from node.execution.host.one_result import OneResultSource
 from node.execution.host.prepared import PreparedParts
 from node.execution.host.roots import FolderRoots
 from node.execution.host.running_targets import RunningTargets
@@ -58,6 +59,7 @@ class PluginHost:
         clock: Returns the seconds since the epoch.
         monotonic: Returns monotonic seconds.
         ask: Sends a call to the node; None if there is no node.
+        create_targets_source: Takes the `JobPlugins` of a task with one result, and returns its `OneResultSource`.
 
     """
 
@@ -72,6 +74,7 @@ class PluginHost:
     http: Callable[..., Any] | None = None
     network: Network | None = None
     ask: Ask | None = None
+    create_targets_source: Callable[[Any], OneResultSource] | None = None
     key_clients: dict[str, KeyClient] = field(default_factory=dict)
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)

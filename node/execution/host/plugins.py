@@ -295,9 +295,8 @@ class JobPlugins:
 
     async def create_source(self) -> Source:
         if self.info.spec.has_one_result:
-            from node.targets.one_result.source import TargetsSource
-
-            return TargetsSource(self)
+            assert self.process_host.create_targets_source is not None
+            return self.process_host.create_targets_source(self)
         if replay := self.info.job.replay:
             return ReplaySource(replay.letters, replay.letter_types, self.info.stream, has_tables=self.info.follows_log)
         if has_endpoints(self.info.spec):
@@ -737,8 +736,7 @@ class JobPlugins:
             functions=host.functions,
             # Few plugins have code, so the others do not pay for a copy of their table.
             sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
-            site=self.info.job.site,
-            task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
+            task_batch=job.batch.name if job.batch else "",
             joins_targets=self.info.spec.has_one_result,
             infers_times=TRAITS[self.info.source].is_api,
             is_run_reading=is_run_reading,

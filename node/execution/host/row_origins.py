@@ -19,7 +19,7 @@ Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncount
 - `emptied`: A run has missed many of the copy's keys in the source, which may be incomplete; see `delete_holds`.
 - `history`: The table has kept deleted rows even with `on_delete`; see `node.spec.kept_history`.
 
-An earlier version treats an identity as damaged if it contains a doubt that the version does not know.
+A new doubt needs a new protocol, because a node takes an identity with an unknown doubt for damaged.
 """
 
 

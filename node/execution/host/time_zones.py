@@ -4,7 +4,7 @@ A new table gets the zones of the servers, or the one that `data_timezone` state
 that the task stores in the sink, and from then on every job takes them from there. So a table never mixes two zones,
 even if a server gets another one. Only `data_timezone` changes them, in a run that replaces all rows.
 
-The default of the record is UTC, which is what version 3.2.0 has used. So a table that it has written keeps UTC.
+A table that has rows but no record was written in UTC, and keeps it.
 
 Sites and targets have no common record, although they share a table. They use UTC unless the task states a zone.
 """

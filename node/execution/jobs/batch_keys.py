@@ -3,8 +3,8 @@
 The mode and the key of a sink are chosen before a run begins. So the first run reads one batch ahead, and its plan
 records the key for all later runs. `BatchKeyStage` notices if the source declares another key later.
 
-Version 3.4.0 ignored such a key, and a table to which rows were appended may hold a key twice. So a copy that already
-has rows keeps its mode until a full refresh, and the user is told once.
+A table to which rows were appended without that key may hold a key twice. So a copy that already has rows keeps its
+mode until a full refresh, and the user is told once.
 """
 
 import contextlib
@@ -13,7 +13,6 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Schema, ShardPlan, Since, Source, Stream
-from node.core.protocol.jobs import BATCH_KEY_PROTOCOL, UNLEASED_KINDS
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
@@ -24,9 +23,7 @@ from state.facts import StreamPlan
 
 def needs_batch_key(info: JobInfo, name: str) -> bool:
     """Check whether a key in the batches would decide how a stream is written. `name` is "" for the only stream."""
-    # A node of version 3.4.0 would append to the table whenever it planned a run.
-    has_older_nodes = info.job.key.kind not in UNLEASED_KINDS and info.job.mesh_protocol < BATCH_KEY_PROTOCOL
-    return not has_older_nodes and would_upsert_by_batch_key(info.spec, name, info.registry)
+    return would_upsert_by_batch_key(info.spec, name, info.registry)
 
 
 async def plan_with_batch_key(

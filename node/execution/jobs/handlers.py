@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -31,6 +32,9 @@ from node.execution.pipeline.task_identity import decode_identity
 from node.problems import Refused
 from plugins.capabilities import DiscardsRuns, require_capability
 from state.facts import merge_schema_changes
+
+if TYPE_CHECKING:
+    from node.execution.jobs.trial import ChooseTarget
 
 WARMUP_TIMEOUT = 60.0
 """Seconds for which a source may prepare for an upcoming run."""
@@ -125,7 +129,7 @@ async def warm_plugins(run: JobRun) -> JobReport:
 # ---- the jobs that ask a source
 
 
-async def try_task(run: JobRun) -> JobReport:
+async def try_task(run: JobRun, choose_target: "ChooseTarget") -> JobReport:
     """Test a connection, check the health of a source, or read a sample. The `shard` of the job's key says which."""
     from node.execution.jobs import probe
     from node.execution.jobs.health_check import run_health_check
@@ -141,7 +145,7 @@ async def try_task(run: JobRun) -> JobReport:
     if run.job.key.shard == HEALTH_CHECK:
         await run_health_check(plugins)
         return run.describe_success()
-    return run.describe_success(await read_short_sample(plugins))
+    return run.describe_success(await read_short_sample(plugins, choose_target))
 
 
 async def count_backlog(run: JobRun) -> JobReport:

@@ -529,7 +529,7 @@ def describe_sink_content(info: JobInfo, index: int, content: SinkContent, *, is
     identity = decode_identity(content.history.identity)
     has_other_transforms = identity is not None and identity.transforms != hash_transforms(info.undated.spec)
     has_other_filter = has_other_transforms and bool(hash_filter(info.undated.spec))
-    if identity and not identity.is_legacy:
+    if identity and identity.row_filter is not None:
         has_other_filter = identity.row_filter != hash_filter(info.undated.spec)
     return InspectedSink(
         table=info.spec.sink[index],

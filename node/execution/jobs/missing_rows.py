@@ -56,7 +56,7 @@ _REASONS: dict[Doubt, str] = {
     "added-rows": "somebody else has added rows, which may be among them",
     "uncounted": "earlier runs recorded no keys, so rows that were inserted by hand may be among them",
     "emptied": "a run found none of the table's rows in the source",
-    "history": "earlier versions kept them, so they may be a history",
+    "history": "earlier runs kept them, so they may be a history",
 }
 
 
@@ -139,7 +139,7 @@ class _KeySweep:
         if "history" in self._provenance.doubts:
             self._warn_of_doubts()
             return
-        if self._info.spec.source.get("allow_hidden_rows"):  # version 3.2.0 has accepted such tasks
+        if self._info.spec.source.get("allow_hidden_rows"):  # a submit refuses this, but a stored task may have it
             reason = "with allow_hidden_rows, a hidden row looks like a deleted one; remove that option"
             self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {reason}")
             return

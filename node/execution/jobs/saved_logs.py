@@ -51,7 +51,7 @@ class SavedLog(msgspec.Struct, kw_only=True):
 async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str) -> SavedLog | None:
     """Return what the sink knows of a command that has followed this source; None if there was none.
 
-    `request` is the command's `TaskIdentity.request`. It identifies the command if version 3.0.0 stored the identity.
+    `request` is the command's `TaskIdentity.request`. It identifies the command if the identity's author is unknown.
     """
     info = plugins.info
     identity = decode_identity(history.identity)
@@ -59,7 +59,7 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
         return None
 
     own = build_log_identity(plugins)
-    # `identity.log` describes the change stream of a command. A legacy identity has neither that nor `is_command`.
+    # `identity.log` describes the change stream of a command. One with an unknown author lacks that.
     if identity.log and identity.log.route == own.route:
         is_same = identity.log.options == own.options
     elif identity.request == request and not identity.is_command:

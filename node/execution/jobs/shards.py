@@ -277,7 +277,7 @@ class ShardRun:
 
         results = self.job.results
         assert results is not None  # without a pipeline, only the kind "publish" publishes
-        return dict(zip(results.shards, results.positions, strict=False))  # an older steward sends none
+        return dict(zip(results.shards, results.positions, strict=False))
 
     # ---- what the `JobRun` asks; see `RunningShard`
 

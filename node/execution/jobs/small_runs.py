@@ -35,7 +35,7 @@ from collect_node.plugin import (
     Verifiable,
     WritesFiles,
 )
-from node.core.protocol.jobs import SHORT_RECEIPTS_PROTOCOL, SOURCE_FAILED_HINT, FixedPlan, JobCounts, JobKind
+from node.core.protocol.jobs import SOURCE_FAILED_HINT, FixedPlan, JobCounts, JobKind
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
@@ -119,7 +119,7 @@ def _is_small_append(info: JobInfo) -> bool:
     job = info.job
     spec = info.spec
     table = spec.sink[0]
-    if not job.is_mesh_upgraded or table.get("mode") != "append" or table.get("replace_by"):
+    if table.get("mode") != "append" or table.get("replace_by"):
         return False
     if job.run_policy.keeps_state_in_sink or job.site or info.stream_name or (spec.name and job.batch is None):
         return False
@@ -322,8 +322,6 @@ def build_run_commit(
         to=cipher.encrypt_checkpoint(Checkpoint(end.position, max_cursor=end.max_cursor)),
         run=info.build_summary(0, (shard.shard,), end.committed_records or 0, build_bookmark(plugins, end)),
         is_full=info.job.mode == "full",
-        allows_receipts=info.job.is_mesh_upgraded,
-        allows_short_receipts=info.job.mesh_protocol >= SHORT_RECEIPTS_PROTOCOL,
         needs_fingerprint=check.needs_fingerprint,
         accepts_history=check.accepts_history,
         build_identity=check.build_identity,

@@ -78,7 +78,7 @@ class StepRunner:
         """Return the time zone in which a SQL step runs; "" for the server's time zone.
 
         It is the task's `data_timezone`, if set. Otherwise a step in a MySQL sink takes the zone of the task's table,
-        because version 3.2.0 ran steps in UTC there, and a table from that time may still keep UTC.
+        because that table may keep UTC although its server has another zone.
         """
         plugins = self._plugins
         info = plugins.info

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -96,8 +96,19 @@ class Sample(msgspec.Struct, kw_only=True):
     notes: list[str] = []
 
 
+ChooseTarget = Callable[[Sample, JobPlugins, str], Awaitable[JobPlugins]]
+"""Returns the plugins of the target with this id, or else of the first valid one, and notes that in the sample."""
+
+
 async def read_sample(
-    plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = "", target: str = ""
+    plugins: JobPlugins,
+    max_records: int,
+    *,
+    timeout: float,
+    queues: bool,
+    choose_target: ChooseTarget,
+    stream: str = "",
+    target: str = "",
 ) -> Sample:
     """Read the first records of a source, and transform them. Raises the errors of the plugins.
 
@@ -106,6 +117,7 @@ async def read_sample(
         max_records: The most records to return.
         timeout: The seconds after which the reading ends.
         queues: Whether to read from a queue too. The queue gets its records back.
+        choose_target: Narrows a task with targets to one of them.
         stream: The stream to read, if there are several. By default, the first that has records.
         target: The id of the target to read, for a task with targets. By default, the first that is valid.
 
@@ -114,7 +126,7 @@ async def read_sample(
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
             if plugins.info.spec.targets is not None:
-                plugins = await _narrow_to_target(result, plugins, target)
+                plugins = await choose_target(result, plugins, target)
             source = await stack.enter_async_context(plugins.open_source())
             if plugins.info.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
@@ -226,7 +238,7 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
     return (narrow_to_stream(plugins, stream) for stream in readable)
 
 
-async def read_short_sample(plugins: JobPlugins) -> Sample:
+async def read_short_sample(plugins: JobPlugins, choose_target: ChooseTarget) -> Sample:
     """Read a sample for the API, in which each value is a short text without secrets."""
 
     def format_value(value: Any) -> str:
@@ -237,13 +249,14 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
 
     if plugins.info.job.hints.get(TABLES_HINT):
         if plugins.info.spec.targets is not None:
-            plugins = await _narrow_to_target(Sample(source=""), plugins, "")
+            plugins = await choose_target(Sample(source=""), plugins, "")
         return Sample(source=plugins.info.source, tables=await list_source_tables(plugins))
 
     result = await read_sample(
         plugins,
         MAX_RECORDS,
         timeout=TRIAL_TIMEOUT,
+        choose_target=choose_target,
         queues=False,
         stream=str(plugins.info.job.hints.get(STREAM_HINT, "")),
     )
@@ -378,9 +391,3 @@ def _describe_texts(texts: Sequence[str]) -> str:
 
 def _format_column(column: Field) -> str:
     return column.native[1] if column.native else str(column.type)
-
-
-async def _narrow_to_target(result: Sample, plugins: JobPlugins, target: str) -> JobPlugins:
-    from node.targets.trial import narrow_to_target  # it builds on this module, and few tasks need it
-
-    return await narrow_to_target(result, plugins, target)

@@ -20,7 +20,7 @@ def review_hold(before: Provenance, counted: DeleteCount, expect: Expectations, 
     doubts = dict(before.doubts)
     old_id = doubts.pop("emptied", "")
     held = before.hold or DeleteCount(missing=0, stored=0)
-    if old_id and before.hold is None:  # version 3.2.0 holds only if all rows are missing, and stores no count
+    if old_id and before.hold is None:  # a hold without a count means that all rows were missing
         held = DeleteCount(missing=counted.missing, stored=counted.missing)
 
     # The user has seen only the rows of the earlier hold, so its id must not confirm another large loss.

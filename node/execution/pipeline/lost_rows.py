@@ -150,7 +150,7 @@ class TableReview:
         # A lower count alone means that old rows were deleted, as by a retention job. A restore loses the newest ones.
         by_count = RowLoss.ERASED if check.loss else RowLoss.NONE
         lacks_newest = self.went_back or self._has_lost_marked_row()
-        # The last run has left no marks, as those of version 3.1.0 do, so an upsert compares with its cursor instead.
+        # If the last run has left no marks, an upsert compares with its cursor instead.
         # It does so only before the run has begun, when it can still read from a lower value.
         is_first_check = not (self.keeps_marks or self.has_begun or self._appends)
         compares_cursor = not self._has_marks and bool(check.loss or is_first_check)

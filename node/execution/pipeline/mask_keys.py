@@ -160,7 +160,7 @@ def select_used_bindings(stored: Sequence[KeyBinding], generation: int) -> list[
 def find_changed_secret(plugins: JobPlugins, used: Sequence[KeyBinding]) -> str:
     """Return the name of a mask key secret whose value differs from all that other tasks have `used`; else "".
 
-    One task with the same value is enough, because version 3.4.0 may have filled a table with several keys.
+    One task with the same value is enough, because a table may already have rows of several keys.
     """
     for secret in _list_secrets(plugins.info):
         key = plugins.credentials.read_first_secret(secret)

@@ -107,7 +107,7 @@ def find_obstacle(info: JobInfo, index: int, writers: Sequence[OtherWriter]) -> 
     # A command sets `accept_sink` by itself after its inspection, so the flag is the user's decision only in a task.
     is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
-        # A legacy identity has no tenant. An upsert could join any table then, so that alone does not stop one.
+        # The writer's tenant is unknown. An upsert may have shared that table all along, so this does not stop it.
         if upserts and not writer.tenant:
             continue
         # Tenants never share a table. A table of sites or targets, or of a task that replaces its rows or follows a

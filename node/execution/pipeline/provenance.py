@@ -178,7 +178,7 @@ def _hides_added_rows(before: Provenance, info: JobInfo, index: int, history: Si
 def infer_provenance(
     info: JobInfo, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
 ) -> Provenance:
-    """Build a provenance for published rows that have none, as when an older release has written them.
+    """Build a provenance for published rows that have none.
 
     It has a doubt if they came from another source, or if runs with a cursor have kept rows that `on_delete` would now
     remove.

@@ -198,7 +198,7 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
     if not (may_have_cursor and needs_provenance(info, index)):
         return None
 
-    # The table has published rows but no record, as when a task without a cursor or an older release wrote them. The
+    # The table has published rows but no record, as when a task without a cursor wrote them. The
     # transforms, and the bookmarks of a command, show whether they came from the same source.
     if before is None and identity and history.run:
         draft = get_draft(info.job)

@@ -24,7 +24,7 @@ from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.lost_rows import Reread, TableReview
 from node.execution.pipeline.other_writers import OtherOwners, find_other_owners, may_take_over
 from node.execution.pipeline.provenance import can_delete_by_key, needs_provenance, will_track_keys
-from node.execution.pipeline.task_identity import TaskIdentity, decode_identity, hash_transforms
+from node.execution.pipeline.task_identity import IdentityAuthor, TaskIdentity, decode_identity, hash_transforms
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
 from plugins.capabilities import TracksNewestRows, require_capability
@@ -220,8 +220,7 @@ def _is_foreign(info: JobInfo, past: TaskPast, state: SinkState) -> bool:
         return True
 
     # A task that takes over a change stream adopts its identity.
-    is_task = not (identity.is_command or identity.is_legacy)
-    return is_task and job.run_policy.keeps_state_in_sink
+    return identity.author is IdentityAuthor.TASK and job.run_policy.keeps_state_in_sink
 
 
 # ---- the history

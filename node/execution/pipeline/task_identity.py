@@ -1,5 +1,6 @@
 """The document with which a task marks a sink as its own. docs/internals/sink-state.md says what it is for."""
 
+import enum
 import hashlib
 from typing import Any
 
@@ -23,6 +24,15 @@ RESUBMIT_WINDOW_MS = 86_400_000
 """How long after a submit the same request, sent to the same mesh again, still means the same task."""
 
 
+class IdentityAuthor(enum.Enum):
+    """The kind of job that has stored an identity."""
+
+    TASK = enum.auto()
+    COMMAND = enum.auto()
+    UNKNOWN = enum.auto()
+    """Either of them. Its filter, topic prefix and tenant are unknown too, and its runs have left no bookmarks."""
+
+
 class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The identity of the task that writes to a sink, stored in that sink as JSON.
 
@@ -39,7 +49,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         keeps_rows: Whether the sink keeps rows that the source has deleted; see `JobInfo.keeps_deleted_rows`.
         has_stale_rows: Whether this refresh upserts among the rows of a run that was never published.
         topic_prefix: The sink's option `topic_prefix`.
-        transforms, row_filter: Digests of the task's transforms and of its filter.
+        transforms, row_filter: Digests of the task's transforms and of its filter. None: the filter is unknown.
         mask_keys: The bindings that record which mask keys the rows were hashed with.
         fingerprint: The result of the sink's `compute_fingerprint`, by which edits of the rows are noticed.
         fingerprinted: The generation and the id of the run after which the fingerprint was computed.
@@ -87,9 +97,11 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     target_list: str = ""
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether version 3.0.0 has stored it. It has no filter, topic prefix or tenant, and may be a command's."""
-        return self.row_filter is None
+    def author(self) -> IdentityAuthor:
+        """Who has stored it. Version 3.0.0 does not say that, and is the only one that stores no `row_filter`."""
+        if self.row_filter is None:
+            return IdentityAuthor.UNKNOWN
+        return IdentityAuthor.COMMAND if self.is_command else IdentityAuthor.TASK
 
     @property
     def needs_own_table(self) -> bool:

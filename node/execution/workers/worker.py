@@ -60,7 +60,7 @@ from node.execution.workers.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
-from node.job_catalog import handle_job
+from node.job_catalog import create_targets_source, handle_job
 from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
@@ -138,6 +138,7 @@ class NodeConnection(asyncio.Protocol):
             network=rules,
             cadence=setup.cadence,
             ask=self._calls.call_service,
+            create_targets_source=create_targets_source,
             programs=Programs(setup.programs),
             functions=setup.programs.functions,
             code=CodeStore(setup.programs.code_folder),

@@ -230,7 +230,7 @@ class RosterExchange:
 
 def encode_records(store: SharedRecords[R], records: Sequence[R]) -> list[bytes]:
     """Return messages with these records."""
-    chunks = [msgspec.Raw(_encode(chunk)) for chunk in _chunk_items(records)]
+    chunks = [msgspec.Raw(_encode(chunk)) for chunk in _chunk_items(store.restore_fields(records))]
     return [_encode(RecordUpdate(store.name, chunk)) for chunk in chunks]
 
 

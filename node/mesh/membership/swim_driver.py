@@ -486,7 +486,7 @@ class SwimDriver:
 
     def _encode_stores(self) -> list[bytes]:
         """Encode what the files of the shared records should hold."""
-        return [store.encode() if store.may_save else b"" for store in self._stores]
+        return [store.encode() for store in self._stores]
 
 
 def load_contacts(path: Path) -> list[tuple[NodeId, str]]:

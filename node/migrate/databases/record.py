@@ -99,7 +99,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         id: Random. It is part of the names of the replication slot and of the local state.
         source: The address of the source, without credentials.
         publication: The one that the user has named; "" if the migration creates its own.
-        time_zone: The zone in which times gain or lose a zone. Versions up to 3.3.0 do not store it.
+        time_zone: The zone in which times gain or lose a zone. "" if unknown; see `old_records`.
         definitions: A line for each part of the source's structure, as it was before the plan.
         existing: The statements that would drop the objects which the sink had before the migration.
         created: The same for the objects that the step "prepare" has created.

@@ -187,7 +187,7 @@ class BackupShipper:
         for kind in self._host.membership.shared_records:
             if kind.backed_up and (digest := kind.compute_digest(now)) != self._series.digests.get(kind.name):
                 self._series.digests[kind.name] = digest
-                changed[kind.name] = msgspec.msgpack.encode(kind.list_records(now))
+                changed[kind.name] = msgspec.msgpack.encode(kind.restore_fields(kind.list_records(now)))
         return changed
 
     async def _upload_pending_object(self) -> None:

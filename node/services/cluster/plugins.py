@@ -44,7 +44,7 @@ class PluginLists:
         A plugin that is not part of collect-node has `nodes`, with its version on each live node. If this node lacks
         it, the node with the newest version describes it.
         """
-        versions = map_outside_versions(self.host.core, self.host.registry)
+        versions = map_outside_versions(self.host.core)
         own = describe_installation(self.host.registry)
         working = {f"{info.kind}:{info.name}" for info in own if info.error is None}
         foreign = await asyncio.gather(
@@ -61,7 +61,7 @@ class PluginLists:
     async def _fetch_info(self, key: str, versions: Mapping[NodeId, str]) -> PluginInfo:
         kind, _, name = key.partition(":")
         newest = max(versions, key=lambda node: rank_version(versions[node]))
-        with contextlib.suppress(NoAnswer, Refused):  # a node of version 3.4.0 does not know the call
+        with contextlib.suppress(NoAnswer, Refused):  # the node has just stopped, or has lost the plugin
             described = await self.host.rpc.call_node(newest, DescribePlugin(kind, name), timeout=DESCRIBE_TIMEOUT)
             return msgspec.json.decode(described, type=PluginInfo)
         return PluginInfo(kind=kind, name=name, version=versions[newest])

@@ -99,7 +99,6 @@ class ConflictLog(SharedRecords[ConflictRecord]):
     file = "conflicts"
     record_type = ConflictRecord
     max_records = 1 << 20
-    is_new_form = True
 
 
 def derive_conflict_id(*parts: object) -> str:

@@ -62,14 +62,13 @@ class TokenEvent(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
 
 class TokenHistory(SharedRecords[TokenEvent]):
-    """Which token has created which. The record of a token cannot say that, because version 3.4.0 would drop it."""
+    """Which token has created which."""
 
     name = "token-history"
     label = "history of tokens"
     file = "token-history"
     record_type = TokenEvent
     max_records = 1 << 20
-    is_new_form = True
 
     def draft_revocation(self, token: str, author: ChangeAuthor) -> TokenEvent:
         events = self.list_records(author.at_ms / 1000)

@@ -276,8 +276,7 @@ class SharedRates:
         return Share(regions, self._host.core.ownership.regions.alive.intersection(regions))
 
     def _plan_locks(self) -> LockPlan:
-        electorates = self._host.core.leases.electorates.for_requests
-        return plan_locks(electorates, is_upgrade_final=self._host.health.is_upgrade_final)
+        return plan_locks(self._host.core.leases.electorates.for_requests)
 
     def is_coordinator(self, key: str) -> bool:
         """Check whether this node grants the tokens of the key, or would unless another node holds its lock."""

@@ -10,9 +10,9 @@ more than the limit.
 
 - The regions come from the stored electorates, not from gossip. They outlast a restart and a partition of any length.
   The nodes of a new region vote only after all voters have stored an electorate with that region.
-- A mesh with one region has only the *mesh lock*, which stands for the whole key. So has version 3.4.0. While any node
-  may rely on that lock alone, a coordinator needs it in addition to the regions' locks. Nodes may stop needing it at
-  different times, because the regions' locks keep them apart in either case.
+- A mesh with one region has only the *mesh lock*, which stands for the whole key. While any node may still see one
+  region, a coordinator needs that lock in addition to the regions' locks. Nodes may stop needing it at different
+  times, because the regions' locks keep them apart in either case.
 - The time of day is cut into reservations of the rate, which belong to the regions in rotation. A coordinator that
   lacks a share grants only the reservations of its own shares. Otherwise both sides could send their request of "1/min"
   at once.
@@ -30,7 +30,7 @@ The limits of this:
 - If the clocks of two sides differ, their requests may be closer together than the rate allows. The mean rate holds.
 - Each side divides the limit that it knows, so a limit that is lowered during a partition applies to one side only.
 - The sides divide by different numbers if a partition begins while a region is being removed, or if an operator forgets
-  nodes that still run. Nodes of 3.4.0 keep the whole rate if the other side takes the upgrade for final without them.
+  nodes that still run.
 """
 
 import dataclasses
@@ -58,7 +58,7 @@ class LockPlan(NamedTuple):
     needs_mesh_lock: bool = True
 
 
-def plan_locks(electorates: Sequence[Electorate], *, is_upgrade_final: bool) -> LockPlan:
+def plan_locks(electorates: Sequence[Electorate]) -> LockPlan:
     """Choose the locks from the electorates in force, of which the oldest comes first."""
     # The newest electorate of a node decides, because the first one of a mesh has its founder in the default region.
     region_by_voter = {voter.id: voter.region for electorate in electorates for voter in electorate.candidates}
@@ -68,7 +68,7 @@ def plan_locks(electorates: Sequence[Electorate], *, is_upgrade_final: bool) -> 
 
     region_counts = (len({voter.region for voter in electorate.candidates}) for electorate in electorates)
     may_seem_undivided = 1 in region_counts  # to a node that has only that electorate
-    return LockPlan(tuple(sorted(regions)), needs_mesh_lock=may_seem_undivided or not is_upgrade_final)
+    return LockPlan(tuple(sorted(regions)), needs_mesh_lock=may_seem_undivided)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -222,10 +222,6 @@ class ConnectionRoutes:
     ) -> ConnectionChange:
         key = make_connection_key(connection.info.tenant, connection.info.name)
         before = self._host.health.list_connections().get(key)
-        outdated = ", ".join(sorted(self._host.health.outdated_nodes))
-        if connection.info.proxy and outdated:
-            raise build_refusal(409, "unsupported", f"a proxy needs this version on all nodes; upgrade {outdated}")
-
         info, warnings = await self._compare_with_last_version(
             connection.info, same_database=same_database, confirmed=confirmed
         )

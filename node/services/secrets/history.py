@@ -1,9 +1,9 @@
 """Records which changes of a secret were concurrent, so that a deletion stays and a change that lost can be reported.
 
-The catalog keeps the version with the later clock. It cannot hold more, because version 3.4.0 passes on only the fields
-that it knows. So each secret has a second record: a multi-value register with the changes that no other has replaced
-(Shapiro et al., "A comprehensive study of convergent and commutative replicated data types", 2011). Usually that is
-one. Each change carries a version vector, so no older history is needed, however long a partition lasts.
+The catalog keeps the version with the later clock. Each secret also has a second record: a multi-value register with
+the changes that no other has replaced (Shapiro et al., "A comprehensive study of convergent and commutative replicated
+data types", 2011). Usually that is one. Each change carries a version vector, so no older history is needed, however
+long a partition lasts.
 """
 
 import math
@@ -74,7 +74,7 @@ class SecretHeads(msgspec.Struct, frozen=True, array_like=True):
             raise BadRoster("the history of a secret has a value out of bounds")
 
     def draft_edit(self, version: SecretVersion, replaced: SecretVersion | None, who: str) -> SecretEdit:
-        """Describe a new version. `replaced`: the one in the catalog, of which version 3.4.0 has recorded no edit."""
+        """Describe a new version. `replaced`: the one in the catalog, which may have no recorded edit."""
         stamps: Iterable[tuple[str, int]] = [
             *(pair for edit in self.edits for pair in ((edit.node, edit.at_ms), *edit.known)),
             *([(replaced.node, replaced.at_ms)] if replaced else []),
@@ -120,4 +120,3 @@ class SecretHistory(SharedRecords[SecretHeads]):
     file = "secret-history"
     record_type = SecretHeads
     max_records = 1 << 20
-    is_new_form = True

@@ -53,6 +53,7 @@ from node.sites.main.sealed_errors import unseal_errors
 from node.sites.main.settings import MAX_URLS, URLS
 from node.sites.main.sightings import MAX_NUMBER, Sighting, Sightings, sanitize_report
 from node.sites.protocol.site_tokens import hash_credential
+from node.sites.protocol.site_versions import require_supported_site
 
 MAX_ENROLL_BYTES = 1024
 MAX_DIGEST_LENGTH = 64
@@ -172,6 +173,7 @@ class SiteExchange:
             raise build_limit_error(site, "reports too often", wait)
 
         body = _decode_body(await read_body(request), SyncRequest)
+        require_supported_site(body.report.version, self._host.version)
         site, _ = self._directory.identify_instance(request)  # it may have been revoked while the body was read
         if instance != site.instance:
             site = await self._register_instance(site, instance, body, request)

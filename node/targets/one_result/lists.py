@@ -50,7 +50,6 @@ def deal_targets(groups: HostGroups, count: int, *, keeps_hosts_whole: bool) -> 
 async def store_part(cache: Cache, number: int, part: HostGroups, *, hosts: int) -> ShardPlan:
     """Store the targets of a shard, and return its plan. `hosts`: their number in the whole list. Raises Retryable."""
     data = zlib.compress(msgspec.msgpack.encode(part), 1)
-    # Version 3.4.0 allows no further word in `columns`, but it takes any text for the digest.
     digest = f"{hashlib.blake2b(data, digest_size=16).hexdigest()}:{hosts}"
     offsets = range(0, len(data), PIECE_BYTES)
     for index, offset in enumerate(offsets):
@@ -64,7 +63,7 @@ async def store_part(cache: Cache, number: int, part: HostGroups, *, hosts: int)
 
 
 def count_list_hosts(plan: ShardPlan, part: HostGroups) -> int:
-    """Return the number of hosts in the whole list. A plan of version 3.4.0 lacks it, so those of its part count."""
+    """Return the number of hosts in the whole list. If the plan lacks it, the hosts of its part count."""
     digest, _ = plan.columns.split()
     _, _, hosts = digest.partition(":")
     return int(hosts) if hosts else len(part)

@@ -27,13 +27,13 @@ from collect_node.plugin import (
     Rejected,
     Schema,
     ShardPlan,
-    Source,
     Stream,
 )
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.execution.host.dead_letters import ReplaySource
+from node.execution.host.one_result import OneResultSource
 from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import Target, build_failed_entry, is_failed_entry, parse_failed_entry
@@ -74,12 +74,8 @@ class _Result(msgspec.Struct):
     batch: Batch
 
 
-class TargetsSource(Source[PluginOptions]):
+class TargetsSource(OneResultSource):
     """The rows of all targets. `task`: the plugins of the job, whose spec has `[targets]`."""
-
-    deterministic = False
-    limits_own_rate = True
-    counted_positions = True
 
     def __init__(self, task: JobPlugins) -> None:
         self.options = PluginOptions()

@@ -6,7 +6,7 @@ A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpar
 `DEFAULT_DECIMAL` and gains digits when a value needs them.
 
 A guessed column that has become text is listed twice: first with its earlier type, which decides how its values are
-spelled, and then as text. Version 3.4.0 reads only the second entry.
+spelled, and then as text.
 """
 
 import contextlib

@@ -24,7 +24,7 @@ from plugins.shared.tables.receipts import parse_task_place
 def may_join_group(commit: RunCommit) -> bool:
     """Check that a run only adds rows, and that a receipt can hold all that the folder must remember of it."""
     run = commit.run
-    if not commit.allows_receipts or parse_task_place(run.task) is None:
+    if parse_task_place(run.task) is None:
         return False
     if (
         commit.shard.mode != "append"

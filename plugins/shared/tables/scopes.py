@@ -40,7 +40,7 @@ def name_main_task(task: str) -> str:
 
 def name_shared_owner(task: str) -> str:
     """Return the same name for the task ids of all scopes of a task. No other task can have it."""
-    return f"{name_main_task(task)} (sites)"  # as version 3.0 has stored it
+    return f"{name_main_task(task)} (sites)"  # a stored name
 
 
 def is_shared_owner(owner: str) -> bool:

@@ -1019,12 +1019,7 @@ def _add_compact_states(stored: StoredStates, load: _SharedLoad) -> None:
         identity = commit.build_identity("")
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in _build_checkpoints(commit).items()}
         state = CompactState(identity, commit.run.generation, commit.run.run, ends, load.list_written_columns(run))
-        stored.add_compact_state(
-            _get_state_key(commit),
-            state,
-            allows_receipt=commit.allows_receipts,
-            first_receipt=load.state.first_receipt if commit.allows_short_receipts else None,
-        )
+        stored.add_compact_state(_get_state_key(commit), state, load.state.first_receipt)
 
     stored.add_row((COMPACT_TASKS, load.name), build_table_row("", load.name))
     warned = (load.name, TableClaim.UTC_DEFAULT)

@@ -243,7 +243,8 @@ class StoredStates:
             if receipt := self._receipts[row].pop_receipt(number):
                 text, fields = receipt
                 self._changed_receipts.add(row)
-                self.add_compact_state(key, replace(CompactState.decode(text), fields=fields), allows_receipt=False)
+                state = replace(CompactState.decode(text), fields=fields)
+                self.add_row(key, build_identity_row(state.encode()), is_new=True)
                 await self.flush_rows()
 
     async def _select_claims(self, keys: Collection[StateKey], *, has_scopes: bool) -> Mapping[StateKey, list[Row]]:
@@ -314,14 +315,9 @@ class StoredStates:
             for field in fields - stored.get((name, claim), set()):
                 self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
-    def add_compact_state(
-        self, key: StateKey, state: CompactState, *, allows_receipt: bool, first_receipt: str | None = None
-    ) -> None:
-        """Add the first state of a task. Call `fence_new_tasks` before.
-
-        `first_receipt`: see `StoredState`. None: some node cannot read short receipts.
-        """
-        if allows_receipt and key in self._places:
+    def add_compact_state(self, key: StateKey, state: CompactState, first_receipt: str) -> None:
+        """Add the first state of a task. Call `fence_new_tasks` before. `first_receipt`: see `StoredState`."""
+        if key in self._places:
             row, number = self._places[key]
             self._receipts[row].add_receipt(number, replace(state, fields=[]).encode(), state.fields)
             self._changed_receipts.add(row)
@@ -330,7 +326,7 @@ class StoredStates:
         text = state.encode()
         if first_receipt:
             text = shorten_receipt(text, first_receipt)
-        elif first_receipt is not None:
+        else:
             # This receipt stays long, because another transaction may be the one that stores the first.
             _, name = key
             self._first_receipts.setdefault((FIRST_RECEIPT, name), text)

@@ -324,7 +324,7 @@ async def _submit_tasks(mesh: Mesh, lines: Sequence[bytes], *, is_bulk: bool = T
                 if pace is not None:
                     await asyncio.sleep(began + start / pace - time.monotonic())
                 if is_bulk:
-                    answer = await client.submit_batch(b"\n".join(lines[start : start + size]))
+                    answer = await client.submit_bulk(b"\n".join(lines[start : start + size]))
                     assert not answer.rejected, answer.rejected[0]
                 else:
                     await client.submit_task(msgspec.Raw(lines[start]))

@@ -38,10 +38,10 @@ def make_task_line(number: int) -> bytes:
 async def measure_lines_per_second(url: str, size: int) -> float:
     bodies = [b"\n".join(map(make_task_line, range(start, start + size))) for start in range(0, TOTAL_LINES, size)]
     async with AsyncClient([url]) as client:
-        await client.submit_batch(bodies[0])
+        await client.submit_bulk(bodies[0])
         start = time.process_time()
         for body in bodies:
-            assert (await client.submit_batch(body)).accepted == size
+            assert (await client.submit_bulk(body)).accepted == size
         return TOTAL_LINES / (time.process_time() - start)
 
 

@@ -131,7 +131,7 @@ async def test_a_small_task_is_accepted_while_the_body_budget_is_used_up(
         assert (await answer.json())["type"].endswith(":busy")
     lines = (padding + "\n") * 2
     head = {"Content-Type": "application/x-ndjson"}
-    async with http.post("/v1/tasks/batch", data=lines, headers=head) as answer:
+    async with http.post("/v1/tasks/bulk", data=lines, headers=head) as answer:
         assert answer.status == 503
     async with http.post("/v1/tasks", json=TASK) as answer:
         assert answer.status == 201
@@ -140,7 +140,7 @@ async def test_a_small_task_is_accepted_while_the_body_budget_is_used_up(
 async def test_a_batch_upload_that_times_out_gets_408(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk_routes, "BATCH_TIMEOUT", 1e-9)
     monkeypatch.setattr(bulk_routes, "BODY_TIMEOUT", NEVER)
-    head = f"POST /v1/tasks/batch HTTP/1.1\r\n{node.raw_headers}Content-Type: application/x-ndjson\r\n"
+    head = f"POST /v1/tasks/bulk HTTP/1.1\r\n{node.raw_headers}Content-Type: application/x-ndjson\r\n"
     reader, writer = await connect_and_send(node.url, f"{head}Content-Length: 9\r\n\r\n\n")
     async with asyncio.timeout(HANG_TIMEOUT):
         answer = await reader.readuntil(b"}")

@@ -10,7 +10,8 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node._plugin.changes import TableState
-from collect_node._plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault, convert_old_error
+from collect_node._plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault
+from collect_node._plugin.old_texts import convert_old_error
 from collect_node._plugin.remedies import Rerun
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError

@@ -107,7 +107,7 @@ async def test_a_client_that_disconnects_from_a_stream_logs_no_error(caplog: pyt
 async def test_a_truncated_request_body_logs_no_error(
     node: RunningNode, client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    for path, media in (("/v1/tasks", "application/json"), ("/v1/tasks/batch", "application/x-ndjson")):
+    for path, media in (("/v1/tasks", "application/json"), ("/v1/tasks/bulk", "application/x-ndjson")):
         _, writer = await asyncio.open_connection("127.0.0.1", URL(node.url).port)
         head = f"POST {path} HTTP/1.1\r\n{node.raw_headers}Content-Type: {media}\r\n"
         writer.write(head.encode() + b"Content-Length: 900\r\n\r\n{")
@@ -224,7 +224,7 @@ async def test_a_node_without_room_on_its_disk_takes_no_tasks(tmp_path: Path, mo
                 await client.submit_task(VALID_TASK)
             assert (caught.value.problem.status, caught.value.retry_after) == (507, 5)
             lines = msgspec.json.encode(VALID_TASK) + b"\n" + msgspec.json.encode(VALID_TASK)
-            async with http.post("/v1/tasks/batch", data=lines, headers=head) as response:
+            async with http.post("/v1/tasks/bulk", data=lines, headers=head) as response:
                 assert (response.status, response.headers["Retry-After"]) == (507, "5")
 
 
@@ -352,7 +352,7 @@ async def test_the_openapi_document_is_valid_and_complete(node: RunningNode, cli
     described = {(method.upper(), path) for path, operations in document["paths"].items() for method in operations}
     assert described >= {
         ("POST", "/v1/tasks"),
-        ("POST", "/v1/tasks/batch"),
+        ("POST", "/v1/tasks/bulk"),
         ("POST", "/v1/tasks:pause"),
         ("POST", "/v1/tasks/{id}/retry"),
         ("GET", "/v1/tasks/{id}/dead-letters"),

@@ -82,5 +82,5 @@ async def test_a_name_cannot_have_both_sink_and_sinks(client: AsyncClient) -> No
 
 
 async def test_a_line_of_a_batch_is_one_task(client: AsyncClient) -> None:
-    answer = await client.submit_batch(b'{"name": "line", "sinks": {}}')
+    answer = await client.submit_bulk(b'{"name": "line", "sinks": {}}')
     assert answer.rejected[0].problem.errors[0].pointer == "/sinks"

@@ -24,7 +24,6 @@ IMPOSSIBLE_STATUSES = {
     ("allocate_permit", 429): "the refusal of a closed key becomes a wait, or a 409",
     ("create_task", 404): "a key that names no member of a group makes a new task",
     ("create_tasks", 422): "it is what a line of the answer says",
-    ("create_tasks_by_older_route", 422): "it is what a line of the answer says",
     ("list_batches", 503): "a node that refuses only makes the counts incomplete",
     ("read_batch", 503): "a node that refuses only makes the counts incomplete",
     ("wait_for_batch", 503): "a node that refuses only makes the counts incomplete",
@@ -39,8 +38,7 @@ IMPOSSIBLE_STATUSES = {
     ("plan_edit", 507): "its check of the edit writes nothing",
 }
 """Statuses that the static analysis reports, but that cannot occur."""
-BULK_ROUTES = ("create_tasks", "create_tasks_by_older_route")
-FORWARDED_STATUSES = {name: {428, 429, 503, 507} for name in BULK_ROUTES}
+FORWARDED_STATUSES = {"create_tasks": {428, 429, 503, 507}}
 """Refusals that a handler gathers first. A bulk submit reports 428 for the line that it concerns."""
 ROUTES_WITHOUT_PARAMETER_CHECK = {"read_openapi", "healthz", "readyz", "read_docs", "read_page", "read_page_file"}
 """They look at no parameter."""
@@ -97,7 +95,7 @@ async def test_the_statuses_for_malformed_requests_are_documented(http: ClientSe
         large = io.BytesIO(b" " * (limit + 1))
         meant = f"{path}?all=true" if path.startswith("/v1/tasks:") else path
         async with http.request(route.method, meant, data=large, headers=json) as response:
-            assert response.status == (415 if route.name in BULK_ROUTES else 413)
+            assert response.status == (415 if route.name == "create_tasks" else 413)
             assert response.status in known
 
 

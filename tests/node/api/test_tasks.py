@@ -141,7 +141,7 @@ async def test_unreachable_durability_gets_503_also_when_repeated(http: ClientSe
 
 @pytest.mark.costly
 async def test_a_filter_controls_many_tasks_at_once(client: AsyncClient, http: ClientSession) -> None:
-    await client.submit_batch(encode_lines(*({**YEARLY_TASK, "tenant": f"many{number % 2}"} for number in range(10))))
+    await client.submit_bulk(encode_lines(*({**YEARLY_TASK, "tenant": f"many{number % 2}"} for number in range(10))))
     assert await client.control_tasks("pause", tenant="many0") == 5
     assert await client.control_tasks("cancel", tenant="many0", state=["paused"]) == 5
     assert await client.control_tenant("many1", "pause") == 5
@@ -158,7 +158,7 @@ async def test_a_filter_controls_many_tasks_at_once(client: AsyncClient, http: C
 
 async def test_a_batch_answers_each_line(client: AsyncClient) -> None:
     named = {**VALID_TASK, "name": "mine", "tenant": "lines"}
-    answer = await client.submit_batch(
+    answer = await client.submit_bulk(
         encode_lines(
             VALID_TASK,
             {**VALID_TASK, "priority": 10},
@@ -183,8 +183,8 @@ async def test_a_batch_answers_each_line(client: AsyncClient) -> None:
 @pytest.mark.costly
 async def test_a_batch_sent_again_is_the_same_tasks(client: AsyncClient) -> None:
     body = encode_lines(*({**VALID_TASK, "tenant": "again", "priority": number % 10} for number in range(600)))
-    first = await client.submit_batch(body, key="k")
-    again = await client.submit_batch(body + b"\n", key="k")
+    first = await client.submit_bulk(body, key="k")
+    again = await client.submit_bulk(body + b"\n", key="k")
     assert first.accepted == len(set(first.ids)) == 600
     assert {task.id async for task in client.iter_tasks(tenant="again")} == set(first.ids)
     assert again == first
@@ -193,7 +193,7 @@ async def test_a_batch_sent_again_is_the_same_tasks(client: AsyncClient) -> None
 async def test_a_refused_name_does_not_block_other_lines_of_a_batch(client: AsyncClient) -> None:
     named = {**VALID_TASK, "name": "kept"}
     await client.submit_task(named)
-    answer = await client.submit_batch(encode_lines({**named, "priority": 1}, VALID_TASK))
+    answer = await client.submit_bulk(encode_lines({**named, "priority": 1}, VALID_TASK))
     assert [task is not None for task in answer.ids] == [False, True]
     assert answer.rejected[0].problem.status == 409
 
@@ -215,7 +215,7 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
 
     monkeypatch.setattr(TaskSubmits, "submit_tasks", counted)
     count = 3 * MAX_CONCURRENT_SUBMITS
-    answer = await client.submit_batch(encode_lines(*({**VALID_TASK, "name": f"n{number}"} for number in range(count))))
+    answer = await client.submit_bulk(encode_lines(*({**VALID_TASK, "name": f"n{number}"} for number in range(count))))
     assert answer.accepted == count
     assert most == MAX_CONCURRENT_SUBMITS
 
@@ -235,7 +235,7 @@ async def test_many_names_in_one_batch_do_not_all_wait_for_the_disk_together(
 async def test_an_oversized_or_malformed_batch_is_refused(
     http: ClientSession, body: bytes, headers: dict[str, str], status: int
 ) -> None:
-    async with http.post("/v1/tasks/batch", data=io.BytesIO(body), headers=headers) as response:
+    async with http.post("/v1/tasks/bulk", data=io.BytesIO(body), headers=headers) as response:
         assert response.status == status
 
 
@@ -246,7 +246,7 @@ async def test_a_task_file_without_its_content_type_is_told_the_right_one(http: 
 
 
 async def test_the_task_list_is_paginated(client: AsyncClient, http: ClientSession) -> None:
-    await client.submit_batch(encode_lines(*({**VALID_TASK, "tenant": f"page{number % 2}"} for number in range(25))))
+    await client.submit_bulk(encode_lines(*({**VALID_TASK, "tenant": f"page{number % 2}"} for number in range(25))))
     page = await client.list_tasks(tenant="page0", limit=10)
     assert len(page.items) == 10
     rest = await client.list_tasks(tenant="page0", limit=10, cursor=page.next)
@@ -285,7 +285,7 @@ async def test_sorting_holds_across_pages(client: AsyncClient) -> None:
 @pytest.mark.costly
 async def test_a_sorted_list_sees_all_tasks(client: AsyncClient) -> None:
     crowd = {**VALID_TASK, "tenant": "sorted"}
-    await client.submit_batch(encode_lines(*[crowd] * 2500, *[{**crowd, "priority": 9}] * 3))
+    await client.submit_bulk(encode_lines(*[crowd] * 2500, *[{**crowd, "priority": 9}] * 3))
     page = await client.list_tasks(tenant="sorted", sort="-priority", limit=4)
     assert [task.priority == 9 for task in page.items] == [True, True, True, False]
     last = await client.list_tasks(tenant="sorted", sort="priority", limit=10, cursor="2500")

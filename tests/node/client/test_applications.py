@@ -113,13 +113,12 @@ def test_an_invalid_delay_is_explained(node: RunningNode, delay: Any, fields: di
     assert refused.value.problem.detail.startswith(message)
 
 
-def test_only_a_named_task_needs_an_upgraded_mesh(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_delay_needs_no_upgraded_mesh(node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(node.app.health), "_list_outdated_nodes", lambda *_: ["old"])
     node.app.health.outdated_nodes = ["old"]
     try:
         assert Client(node.url).submit(SMALL_TASK, delay="1h")[0].state == "pending"
-        with pytest.raises(ProblemError, match="upgrade old, or leave out the name 'mixed'"):
-            Client(node.url).submit({**SMALL_TASK, "name": "mixed"}, delay="1h")
+        assert Client(node.url).submit({**SMALL_TASK, "name": "mixed"}, delay="1h")[0].state == "pending"
     finally:
         monkeypatch.undo()
         node.app.health.outdated_nodes = []

@@ -130,14 +130,9 @@ def test_a_job_travels_in_both_directions(name: str) -> None:
     assert_is_sent_as_before(messages.LeaseJobs([wire.pack_job(JOBS[name])]), name)
 
 
-def test_only_a_steward_of_this_version_can_call_the_mesh_upgraded() -> None:
-    sent = wire.pack_job(msgspec.structs.replace(JOBS["solo"], is_mesh_upgraded=True))
-    assert wire.unpack_job(sent).is_mesh_upgraded
-    assert not wire.pack_job(JOBS["solo"]).has_outdated_nodes
-
-    fields_of_3_3 = msgspec.structs.astuple(sent)[: sent.__struct_fields__.index("batch") + 1]
-    received = msgspec.msgpack.decode(msgspec.msgpack.encode(fields_of_3_3), type=wire.WireJob)
-    assert not wire.unpack_job(received).is_mesh_upgraded
+def test_a_node_of_the_previous_protocol_may_write_its_newest_forms() -> None:
+    sent = wire.pack_job(JOBS["solo"])
+    assert (sent.is_mesh_upgraded, sent.mesh_protocol) == (True, 9)
 
 
 def test_a_bundle_travels_in_both_directions() -> None:

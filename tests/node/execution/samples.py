@@ -335,16 +335,6 @@ class PickyTransform(Transform):
         return msgspec.structs.replace(batch, records=records)
 
 
-class InlineSource(CountSource):
-    """Up to version 3.4.0, this attribute let a plugin run on the node's event loop."""
-
-    inline = True
-
-
-class InlineSink(MemorySink):
-    inline = True
-
-
 def registry() -> Registry:
     plugins = Registry()
     plugins.add("source", "count", CountSource)
@@ -356,8 +346,6 @@ def registry() -> Registry:
     plugins.add("source", "queue", QueueSource)
     plugins.add("source", "locked-heavy", LockedHeavySource)
     plugins.add("sink", "memory", MemorySink)
-    plugins.add("source", "inline", InlineSource)
-    plugins.add("sink", "inline", InlineSink)
     plugins.add("sink", "file", FileSink)
     plugins.add("transform", "picky", PickyTransform)
     plugins.add("transform", "fields", FieldsTransform)

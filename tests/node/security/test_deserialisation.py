@@ -81,5 +81,4 @@ def test_only_the_python_transform_imports_a_file_by_its_path() -> None:
     """It runs what `[exec] functions` allows, as tests/plugins/transforms/test_python.py checks, and sent code."""
     paths = [path for package in PACKAGES for path in (ROOT / package).rglob("*.py")]
     loaders = [path.name for path in paths if re.search(r"exec_module|load_module\(|runpy", path.read_text())]
-    # `old_paths` is a loader too, but only gives other names to the modules of its own package.
-    assert sorted(loaders) == ["function_code.py", "old_paths.py", SENT_CODE.name]
+    assert sorted(loaders) == ["function_code.py", SENT_CODE.name]

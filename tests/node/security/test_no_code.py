@@ -63,7 +63,7 @@ def test_no_decoder_runs_its_input(target: str, tmp_path: Path) -> None:
 
 async def test_no_request_runs_its_body(tmp_path: Path) -> None:
     kinds = ("application/json", "application/x-ndjson", "application/octet-stream", "application/x-yaml")
-    paths = ("/v1/tasks", "/v1/tasks/batch", "/v1/tasks/x/pause", "/v1/join-tokens")
+    paths = ("/v1/tasks", "/v1/tasks/bulk", "/v1/tasks/x/pause", "/v1/join-tokens")
     harness = CoreHarness()
     harness.set_members()
     async with (

@@ -195,14 +195,6 @@ def test_a_withdrawal_outlasts_a_long_partition() -> None:
     assert join_mesh(eu, us) == {"tasks": 1, "weight": MAX_HISTORY + 19}
 
 
-def test_beside_the_previous_version_the_history_is_as_short_as_there() -> None:
-    store = Revisions()
-    store.is_upgrade_final = lambda: False
-    for number in range(MAX_HISTORY + 20):
-        write_value(store, "a", {"weight": number})
-    assert len(store.ordered) == MAX_HISTORY + 1
-
-
 def test_a_temporary_value_neither_hides_a_withdrawal_nor_becomes_permanent() -> None:
     eu, us = split_mesh({"networks": ["x"]})
     write_value(eu, "eu", {})

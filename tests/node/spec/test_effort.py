@@ -121,6 +121,6 @@ async def test_each_route_that_takes_a_task_limits_its_check(monkeypatch: pytest
                 method, path = route.split(" ")
                 with pytest.raises(ProblemError, match="CPU time"):
                     await client.request(method, f"/v1/tasks{path}", dict[str, Any], json=slow)
-            assert "CPU time" in str((await client.submit_batch(encode(slow))).rejected)
+            assert "CPU time" in str((await client.submit_bulk(encode(slow))).rejected)
     finally:
         await app.stop(leave=False)

@@ -7,7 +7,7 @@ import pytest
 
 from node.spec.problems import InvalidSpec
 from tests.node.spec.steps import check_task
-from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, NewFeature
+from tests.scenarios.new_features import NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, NewFeature
 
 KEYED = {"rate": 5, "rate_key": "shop"}
 FUNCTION = "rows.py:read"
@@ -26,6 +26,7 @@ def test_a_new_feature_needs_an_upgraded_mesh(feature: NewFeature) -> None:
 @pytest.mark.parametrize(
     "settings",
     [
+        *OLD_FEATURES,
         {"source": {"plugin": "http", "url": "https://example.org/"}, "limits": KEYED},
         {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED},
         {"source": {"plugin": "csv", "path": "https://example.org/a.csv", "encoding": "gbk"}},

@@ -18,6 +18,7 @@ from node.spec.problems import InvalidSpec
 from node.spec.shape_keys import derive_shapes
 from node.spec.shapes import MAX_SHAPES, ShapeCache, ShapeChecker, pick_samples
 from tests.node.spec.batch_lines import CONNECTIONS, CONTEXT, HTTP, REGISTRY, make_line
+from tests.scenarios.new_features import PATH_STYLE
 
 BENCH = {"plugin": "bench", "records": 1}
 API = {"connection": "api", "url": "items/1"}
@@ -254,8 +255,7 @@ CHANGES = {
     "root removed": (make_line(BENCH, sink={"plugin": "jsonl", "path": "out"}), {"roots": {}}),
     "node left": (make_line(BENCH, placement={"nodes": ["a"]}), {"nodes": frozenset("b")}),
     "voters left": (make_line(BENCH, on_partition="pause"), {"voters": 1}),
-    "outdated node joined": (make_line(HTTP | {"timezone": "UTC"}), {"outdated_nodes": ["old"]}),
-    "outdated node joined, encoding": (make_line(HTTP | {"encoding": "gbk"}), {"outdated_nodes": ["old"]}),
+    "outdated node joined": (make_line(PATH_STYLE), {"outdated_nodes": ["old"]}),
 }
 
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -23,6 +24,7 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
+from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
 from plugins.capabilities import RunCommit
@@ -36,7 +38,7 @@ from tests.node.execution.conftest import job
 from tests.plugins.buckets import PLACES, Place, open_place
 from tests.plugins.files.folder_tasks import CHANGES, DATABASE, READERS, READS, Task, crash_during, watch_store
 from tests.support.file_sinks import make_batch, make_sink
-from tests.support.group_commits import PagesSource, count_stored
+from tests.support.group_commits import PagesSource, count_stored, forbid_receipts
 from tests.support.plugin_contexts import change_context
 
 pytestmark = pytest.mark.costly
@@ -69,7 +71,6 @@ class Folder(Task):
         )
         sink = {"plugin": self.kind.format, "mode": "append", **self.options}
         fields = {"past": TaskPast((1,), "a"), "replaces": True, "batch": TaskBatchMembership("b", 1), **fields}
-        fields.setdefault("is_mesh_upgraded", True)
 
         async def run_job(number: int) -> JobReport:
             key = JobKey(name_task(number), run, "solo", "0")
@@ -95,7 +96,6 @@ class Folder(Task):
                 to=Checkpoint("end"),
                 run=RunSummary(task=name_task(number), run=FIRST_RUN, shards=["0"], records=1),
                 is_full=True,
-                allows_receipts=True,
                 needs_fingerprint=False,
                 accepts_history=lambda *_: True,
                 build_identity=lambda _: "identity",
@@ -181,7 +181,8 @@ async def test_a_task_ends_as_it_would_alone(tmp_path: Path, kind: Any, variant:
 
     alone = Folder(tmp_path / "alone", kind, **options)
     together = Folder(tmp_path / "together", kind, **options)
-    expected = [(await alone.run_jobs({n: rows}, spec=spec, is_mesh_upgraded=False))[0] for n, rows in tasks.items()]
+    with forbid_receipts():
+        expected = [(await alone.run_jobs({n: rows}, spec=spec))[0] for n, rows in tasks.items()]
     for report, other in zip(await together.run_jobs(tasks, spec=spec), expected, strict=True):
         assert (count_stored(report), report.counts.dead) == (count_stored(other), other.counts.dead)
     columns = "id, part, n::BIGINT, note::TEXT, ok::BOOL"
@@ -221,7 +222,8 @@ async def test_later_jobs_know_the_tasks(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     await folder.append(range(12))
     await folder.append([0, 1, 11], attempt=2)
-    await folder.append([0, 10], is_mesh_upgraded=False)
+    with mock.patch.object(small_runs, "MAX_RECORDS", 0):  # these take the ordinary steps
+        await folder.append([0, 10])
     folder.check(range(12))
 
     await folder.append([0, 11], run=SECOND_RUN, past=TaskPast((1,), "a", FIRST_RUN))
@@ -241,10 +243,11 @@ async def test_a_lone_task_keeps_its_folder_to_itself(tmp_path: Path) -> None:
     folder.check([5])
 
 
-async def test_groups_join_the_tasks_from_before_an_upgrade(tmp_path: Path) -> None:
+async def test_groups_join_tasks_that_have_no_receipts(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     for number in range(7):
-        await folder.append([number], is_mesh_upgraded=False)
+        with forbid_receipts():
+            await folder.append([number])
     await folder.append(range(7, 12))
     await folder.append([0, 3, 6, 12])
     folder.check(range(13))

@@ -32,7 +32,7 @@ from plugins.shared.network.pools import close_pools
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
 from tests.plugins.sql.writing.batch_tasks import name_task
-from tests.support.group_commits import PagesSource, count_stored
+from tests.support.group_commits import PagesSource, count_stored, forbid_receipts
 from tests.support.servers import run_mongodb
 
 pytestmark = [
@@ -74,7 +74,6 @@ class Worker:
     async def run(self, task: str, rows: list[Record], sink: Mapping[str, Any] = UPSERT, **fields: Any) -> JobReport:
         table = {"plugin": "mongodb", "url": self.url, "collection": "items", **sink}
         fields = {"key": JobKey(task, FIRST_RUN, "solo", "0"), "past": TaskPast((1,), "a"), "replaces": True, **fields}
-        fields.setdefault("is_mesh_upgraded", True)
         plugins = JobPlugins(job({"plugin": "pages", "pages": [rows]}, table, **fields), self.host)
         reports: list[JobReport] = []
         await JobRun(plugins, self.host, reports.append).run(handle_job)
@@ -336,7 +335,8 @@ async def test_a_receipt_stands_for_the_state_of_a_task(worker: Worker, sink: di
         return sorted(str(sorted(document.items())).replace(task, "") for document in documents)
 
     await worker.run_all(build_submission_tasks(range(1)), sink)
-    await worker.run_all(build_submission_tasks(range(1, 2)), sink, is_mesh_upgraded=False)
+    with forbid_receipts():
+        await worker.run_all(build_submission_tasks(range(1, 2)), sink)
     await worker.run_all(build_submission_tasks(range(2, 30)), sink)
     assert worker.database["_collect_tasks"].count_documents({}) == 3
     assert read_state(name_task(1))

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from collect_node.plugin import Permanent
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.url import load_dialects, parse_database_url
 from tests.plugins.sample_data import collect_run
@@ -26,20 +25,11 @@ def create(settings):
 
 FILE = Dialect(schemes=("acme",), create_database=create)
 SERVER = Dialect(schemes=("acmed", "postgres"), port=4711, create_database=create)
-
-class Old(Sqlite):
-    "Overrides a method on the connection, as version 3.0 asked for."
-
-    def format_column(self, column):
-        return "never called"
-
-OLD = Dialect(schemes=("old",), create_database=lambda settings: Old(settings.file, "old", 1.0, writes=False))
 """
 POINTS = """
 [collect_node.sql_dialects]
 acme = acme_sql:FILE
 acmed = acme_sql:SERVER
-old = acme_sql:OLD
 absent = acme_missing:DIALECT
 wrong = acme_sql:Acme
 """
@@ -64,7 +54,7 @@ def acme(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_a_third_party_dialect_adds_its_schemes_and_port() -> None:
     assert parse_database_url("acmed://user@host/shop").port == 4711
     assert parse_database_url("postgres://user@host/shop").port == 5432, "it cannot take over one of our schemes"
-    with pytest.raises(ValueError, match="sqlite:, acme:, acmed:// or old:"):
+    with pytest.raises(ValueError, match="sqlite:, acme: or acmed://"):
         parse_database_url("oracle://user@host/shop")
 
 
@@ -74,13 +64,6 @@ async def test_the_source_reads_through_a_third_party_dialect(tmp_path: Path) ->
         db.executescript("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     options = SqlSource.Options(url="acme:shop.db", table="t")
     assert (await collect_run(SqlSource, options, tmp_path))[1] == [{"id": 1}, {"id": 2}]
-
-
-@pytest.mark.usefixtures("acme")
-async def test_a_dialect_of_version_3_0_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "shop.db").touch()
-    with pytest.raises(Permanent, match=r"`format_column`.*upgrade its package"):
-        await collect_run(SqlSource, SqlSource.Options(url="old:shop.db", table="t"), tmp_path)
 
 
 @pytest.mark.costly

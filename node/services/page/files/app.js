@@ -47,8 +47,7 @@ const parseAddress = () => {
 };
 
 const readMesh = async () => {
-  // Behind a load balancer, a node of the previous version may answer, which reports no regions.
-  mesh = { regions: [], ...(await get('/v1/overview')) };
+  mesh = await get('/v1/overview');
   mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
   for (const node of mesh.nodes) node.state = chooseNodeState(node, mesh);
   meshReadAt = Date.now();

@@ -14,7 +14,7 @@ const COLORS = 6;
 
 /**
  * Return the class of each node's colour, as `collect top` chooses it. With more nodes than colours, a colour stands
- * for a region. A node of an older version has no `colour`, so its position counts.
+ * for a region. If a node has not picked a `colour` yet, its position counts.
  * @param regions The names of all regions, sorted.
  */
 export const chooseColors = (members, regions) => members.map((node, index) => {

@@ -25,7 +25,6 @@ from node.services.tasks.control.due_runs import list_future_warnings, start_due
 from node.services.tasks.control.edits import (
     MOVE_WARNING,
     RELOAD_WARNING,
-    check_patched_limits,
     explain_start_over,
     list_stream_warnings,
     patch_spec,
@@ -134,7 +133,6 @@ class TaskChanger:
 
         reader = store.open_task(call.id)
         _require_revision(reader, call.if_match)
-        check_patched_limits(reader, call.arguments, store.health.build_spec_context)
         commands = self._list_commands(reader, call, run_key)
         before = reader.describe_task()
         if any(isinstance(command, ReplayLetters) for command in commands):

@@ -1,7 +1,7 @@
 """Edits a task, and decides whether it then continues, is reloaded by key, or starts over."""
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -23,13 +23,11 @@ from node.services.tasks.create.submit import build_other_batch_error, refuse_in
 from node.services.tasks.storage.store import name_run
 from node.spec.check import limit_effort
 from node.spec.connections import strip_connection_url
-from node.spec.effective import decode_spec, drop_operational_options, merge_section
+from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.leftovers import KEPT_TYPES, list_retyped_columns
 from node.spec.masks import hides_values
-from node.spec.model import SpecContext
-from node.spec.problems import SpecProblems
-from node.spec.rules import check_new_features, find_recurring_key
+from node.spec.rules import find_recurring_key
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.streams import (
     extract_destinations,
@@ -64,18 +62,6 @@ def patch_spec(options: ControlOptions) -> Iterator[Command]:
         yield SetPriority(options.priority)
     if options.retry is not UNSET:
         yield ChangeRetryPolicy(options.retry)
-
-
-def check_patched_limits(reader: TaskReader, options: ControlOptions, context: Callable[[], SpecContext]) -> None:
-    """Raise Refused 422 if the new limits need an upgraded mesh."""
-    if options.limits is UNSET or options.limits is None:
-        return
-    limits = merge_section(reader.effective.limits, options.limits)
-    if limits.rate_key != reader.effective.limits.rate_key:
-        problems = SpecProblems()
-        check_new_features(msgspec.structs.replace(reader.effective.spec, limits=limits), context, problems)
-        with refuse_invalid_spec():
-            problems.raise_if_invalid()
 
 
 def replace_spec(

@@ -53,12 +53,12 @@ class TenantPauses:
         self._host.driver.flush_soon()
 
     def has_paused_each_task(self, tenant: str) -> bool:
-        """Check whether the pause of a tenant may be stored in each of its tasks, as version 3.2.0 has done it."""
+        """Check whether the pause of a tenant may be stored in each of its tasks."""
         settings = self._host.settings
         settings.refresh()
         if (pause := settings.get(PAUSED_TENANTS, tenant)) is not None:
             return pause.each_task
-        # If the setting was never used, only that version can have paused the tenant. Otherwise the request is a
+        # If the setting was never used, only its tasks can hold a pause of the tenant. Otherwise the request is a
         # repetition, which must leave the tasks with their own pause alone.
         return PAUSED_TENANTS.prefix + tenant not in settings.current
 

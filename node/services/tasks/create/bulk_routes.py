@@ -18,7 +18,7 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from dataclasses import dataclass
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -75,10 +75,6 @@ _BATCH_PARAM = Param(
     "The batch of all lines. By default a name is generated.",
     error="is not a valid name; use 1 to 63 lower-case letters, digits and hyphens",
 )
-_BULK_ROUTE: dict[str, Any] = {
-    "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (409, 415, 429, 503, 507),
-    "destroys": True, "submits": True,
-}  # fmt: skip
 
 
 class CheckedGroup(NamedTuple):
@@ -326,8 +322,10 @@ class BulkSubmits:
     submits: TaskSubmits
     throttle: SubmitThrottle
 
-    @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
-    @post("/v1/tasks/bulk", **_BULK_ROUTE)
+    @post(
+        "/v1/tasks/bulk", role="operator", scope="tenant", body=str, media=(NDJSON,),
+        problems=(409, 415, 429, 503, 507), destroys=True, submits=True,
+    )  # fmt: skip
     async def create_tasks(
         self,
         request: web.Request,
@@ -342,7 +340,6 @@ class BulkSubmits:
         """Create many tasks, one JSON object per line. An invalid line does not block the others.
 
         The answer is 200, with an id for each accepted line and a problem for each refused one.
-        `/v1/tasks/batch` is an older name of `/v1/tasks/bulk`.
         """
         if request.content_type != NDJSON:
             raise build_refusal(415, "media-type", f"a bulk submit needs Content-Type: {NDJSON}")

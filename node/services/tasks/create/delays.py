@@ -6,7 +6,6 @@ a hash that has the delay in place of that time, and the task keeps the time of 
 """
 
 import contextlib
-from collections.abc import Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -64,16 +63,6 @@ def set_start_time(task_file: Any, delay_ms: int) -> None:
         message = f"cannot be combined with the task's schedule {schedule!r}; remove one of them"
         raise build_refusal(422, "invalid", f"delay: {message}")
     task_file["schedule"] = format_timestamp(read_wall_ms() + delay_ms)
-
-
-def refuse_during_upgrade(name: str, outdated_nodes: Sequence[str]) -> None:
-    """Refuse the delay of a named task while a member runs the previous version.
-
-    Such a replica compares the specs of a named task instead of their hash, so it would take a repeat for a conflict.
-    """
-    if outdated_nodes:
-        remedy = f"upgrade {', '.join(sorted(outdated_nodes))}, or leave out the name {name!r}"
-        raise build_parameter_error("delay", f"a task with a name needs this version on all nodes; {remedy}")
 
 
 def mark_as_delayed(submission: Submission, delay_ms: int) -> Submission:

@@ -32,7 +32,7 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.batches.after_batch import TaskBatchWatcher
 from node.services.tasks.batches.pauses import PausedTaskBatches
-from node.services.tasks.create.delays import DelayMs, mark_as_delayed, refuse_during_upgrade, set_start_time
+from node.services.tasks.create.delays import DelayMs, mark_as_delayed, set_start_time
 from node.services.tasks.create.dependencies import UpstreamReader
 from node.services.tasks.create.group_commit import (
     GroupCommitter,
@@ -200,8 +200,6 @@ class TaskSubmits:
         body = await read_body(request)
         self._host.health.throttle.admit_submit()
         specs, has_sinks = await self._check_submit_body(request, body, caller.tenant, delay_ms)
-        if delay_ms is not None and specs[0].name is not None:
-            refuse_during_upgrade(specs[0].name, self._host.health.outdated_nodes)
         submitted = await self.submit_tasks(
             specs, key=key, durability=durability, force=force, confirmed=confirmed, who=caller.name, delay_ms=delay_ms
         )

@@ -27,7 +27,7 @@ from node.api.forwarding import (
 from node.api.route import Route
 from node.calls import Call, ReadClock, handles
 from node.core.protocol.messages import NodeInfo
-from node.problems import PROBLEM_TYPE_PREFIX, Refused, build_problem, build_refusal
+from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer, run_concurrently
 from node.service import ServiceHost
 from node.spec.outside_plugins import PluginReference, list_unknown_options
@@ -42,7 +42,6 @@ MAX_ANSWER_TIME = 600.0
 """Seconds to wait for a node that stays alive. The largest bulk submit takes minutes."""
 LIVENESS_CHECK_INTERVAL = 0.5
 RETRY_AFTER = 2.0
-_UNKNOWN_CALL = PROBLEM_TYPE_PREFIX + "not-known-here"
 
 
 class PluginChoice(NamedTuple):
@@ -63,13 +62,11 @@ class _Shortfall(NamedTuple):
 
     Attributes:
         plugins: The number of plugins that the node lacks.
-        has_unknown_options: Whether the node does not announce its options, as with version 3.4.0.
         options: The number of options that its versions of the plugins lack.
 
     """
 
     plugins: int
-    has_unknown_options: bool
     options: int
 
 
@@ -184,7 +181,6 @@ class PluginNodes:
             detail = f"the node to which the request was forwarded no longer has {choice.lacking}; try again"
             raise build_refusal(503, "no-plugin-node", detail, retry_after=RETRY_AFTER)
 
-        outdated = []
         may_have_acted = False
         for node in choice.nodes:
             if not await self._does_node_answer(node):
@@ -193,11 +189,7 @@ class PluginNodes:
                 return await self._call_while_alive(node, call)
             except NoAnswer:
                 may_have_acted = True
-            except Refused as refused:
-                if refused.problem.type != _UNKNOWN_CALL:
-                    raise
-                outdated.append(node)
-        raise self._build_no_node_error(choice, outdated, key=key, may_have_acted=may_have_acted)
+        raise self._build_no_node_error(choice, key=key, may_have_acted=may_have_acted)
 
     async def _does_node_answer(self, node: NodeId) -> bool:
         """Probe a node. One that is frozen would carry out the request when it wakes, long after the refusal."""
@@ -220,22 +212,12 @@ class PluginNodes:
                     return answer.result()
         raise NoAnswer(f"node {node} has stopped")
 
-    def _build_no_node_error(
-        self, choice: PluginChoice, outdated: Sequence[NodeId], *, key: str, may_have_acted: bool
-    ) -> Refused:
-        def join_names(nodes: Sequence[NodeId]) -> str:
-            return " or ".join(sorted(self._host.node_info[node].name for node in nodes))
-
-        if outdated:
-            detail = (
-                f"this node lacks {choice.lacking}, and the nodes that have it run a version of collect-node that "
-                f"takes no forwarded requests; send the request to {join_names(outdated)}, or upgrade them"
-            )
-        else:
-            detail = (
-                f"this node lacks {choice.lacking}, and no node that has it answers; "
-                f"try again when {join_names(choice.nodes)} is back, or install it on another node"
-            )
+    def _build_no_node_error(self, choice: PluginChoice, *, key: str, may_have_acted: bool) -> Refused:
+        names = " or ".join(sorted(self._host.node_info[node].name for node in choice.nodes))
+        detail = (
+            f"this node lacks {choice.lacking}, and no node that has it answers; "
+            f"try again when {names} is back, or install it on another node"
+        )
         if may_have_acted:
             detail += f". The request may still take effect, so repeat it with the Idempotency-Key {key}"
         problem = build_problem(503, "no-plugin-node", detail, state_changed=may_have_acted)
@@ -260,7 +242,6 @@ def _measure_shortfall(references: Sequence[PluginReference], info: NodeInfo) ->
     announced = [reference for reference in present if reference.key in info.outside_options]
     return _Shortfall(
         plugins=len(references) - len(present),
-        has_unknown_options=len(announced) < len(present),
         options=sum(len(list_unknown_options(each, info.outside_options[each.key])) for each in announced),
     )
 

@@ -85,7 +85,7 @@ def list_plugin_paths(registry: Registry, spec: TaskSpec) -> list[str]:
 def list_plugin_tables(spec: TaskSpec) -> list[tuple[str, PluginTable]]:
     """List the role and the table of each plugin that runs in this mesh. Placeholders get sample values."""
     if uses_due(spec):
-        with contextlib.suppress(ValueError):  # an earlier version may have stored it, and its runs report that
+        with contextlib.suppress(ValueError):  # a stored task may be invalid, and its runs report that
             spec = fill_due(spec, SAMPLE_DUE_MS)
     tables = {"source": [spec.source], "sink": spec.sink, "transform": list_all_transforms(spec)}
     if spec.steps and spec.has_only_steps:

@@ -92,7 +92,7 @@ class FailedTasks(msgspec.Struct):
 
     `errors`: the first and the last of their errors by alphabet. `latest`: (time, id, name) of those that failed last.
     `has_older`: the node has not looked at its oldest failures. `latest_error`: the error of the task that failed last.
-    `labels`: those of the last few tasks without a name, by id. A node of 3.4.0 sends neither of these two.
+    `labels`: those of the last few tasks without a name, by id.
     """
 
     cause: str
@@ -206,11 +206,6 @@ class TaskLists:
                     selection, sort, limit=limit, cursor=cursor or "0", batched=batched, description=description
                 )
 
-        if batched is not None:
-            # A node of 3.4.0 ignores the filter. Its rows are dropped only now, so that the cursor skips no task.
-            page.items = [task for task in page.items if bool(task.batch) == batched]
-        if description:
-            page.items = [task for task in page.items if _contains_text(task.description, description)]
         for task in page.items:
             add_endpoints(task)
         await add_site_summaries(page.items, self._rpc.call_local)

@@ -129,7 +129,7 @@ def _list_takeovers(reader: TaskReader) -> Iterator[LogEntry]:
 
 
 def _list_handovers(reader: TaskReader) -> Iterator[LogEntry]:
-    """List the changes of the steward that no run has recorded: those between two runs, and those to version 3.4.0.
+    """List the changes of the steward that no run has recorded, such as those between two runs.
 
     Each shows at the start of the first run that the new steward has worked on.
     """

@@ -122,7 +122,6 @@ class Worker:
             results=ShardResults(shards=("0",)),
             replaces=True,
             is_first_run=True,
-            is_mesh_upgraded=True,
             load_ms=load_ms,
             past=TaskPast((1,), "request"),
             checkpoint_key="key",

@@ -51,15 +51,10 @@ class BlockingFileSink(FileSink):
             time.sleep(0.01)  # noqa: ASYNC251 -- it must block the other jobs too
 
 
-class InlineSink(BlockingFileSink):
-    inline = True
-
-
 def registry() -> Registry:
     plugins = Registry()
     plugins.add("source", "count", UnacknowledgedSource)
     plugins.add("sink", "file", BlockingFileSink)
-    plugins.add("sink", "inline", InlineSink)
     return plugins
 
 
@@ -183,11 +178,6 @@ async def test_the_jobs_of_a_dead_worker_are_stopped_and_suspected(trial: Worker
 async def test_the_jobs_are_divided_among_the_workers(trial: WorkerBundleHarness) -> None:
     assert await trial.run("a", 4) == ["together"] * 4
     assert sorted(trial.read_pid(f"a{n}") for n in range(4)) == sorted(trial.runner.list_worker_pids() * 2)
-
-
-async def test_a_bundle_of_inline_plugins_runs_like_any_other(trial: WorkerBundleHarness) -> None:
-    assert await trial.run("a", 3, "inline") == ["together"] * 3
-    assert [trial.read_pid("a0")] == trial.runner.list_worker_pids()
 
 
 async def test_closing_stops_the_jobs(trial: WorkerBundleHarness) -> None:

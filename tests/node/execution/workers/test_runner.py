@@ -47,14 +47,6 @@ async def test_each_of_thousands_of_small_jobs_ends_once(harness: RunnerHarness)
     assert len(ended) == len({report.key for report in ended}) == 3000
 
 
-@pytest.mark.processes
-async def test_a_plugin_that_says_inline_runs_in_a_worker_too(harness: RunnerHarness) -> None:
-    job_ = job({"plugin": "inline", "total": 3}, {"plugin": "inline", "store": "any"}, kind="solo")
-    harness.runner.submit_job(job_)
-    assert (await harness.wait_for_end(job_.key)).state == "done"
-    assert len(harness.runner.list_worker_pids()) == 1
-
-
 async def test_a_running_job_takes_another_rate(harness: RunnerHarness) -> None:
     """Three thousand records at twenty a second would take longer than the test waits."""
     job_ = job({**SLOW, "total": 3000, "pause": 0.0}, FILE, rate=20.0)

@@ -85,7 +85,7 @@ async def test_a_task_that_no_node_can_run_makes_the_mesh_failing(
 
     for node in nodes:
         await client.control_node(node.name, "pause")
-    await client.submit_batch(b"\n".join([encode(plain)] * 300))
+    await client.submit_bulk(b"\n".join([encode(plain)] * 300))
     await wait_for_alert(client, "300 tasks: no node can run it: node a (and 1 more) is paused")
     for node in nodes:
         await client.control_node(node.name, "resume")

@@ -93,7 +93,7 @@ async def run_tasks(client: AsyncClient, spec: object, count: int) -> None:
         return await count_ended() == before + count
 
     before = await count_ended()
-    await client.submit_batch(b"\n".join([encode(spec)] * count))
+    await client.submit_bulk(b"\n".join([encode(spec)] * count))
     await wait_until(have_ended, "the tasks have ended")
 
 

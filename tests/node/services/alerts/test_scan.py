@@ -163,7 +163,7 @@ async def test_only_frequent_failures_of_one_off_tasks_make_the_mesh_unhealthy(t
     good = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
     async def submit(spec: object, count: int) -> None:
-        await client.submit_batch(b"\n".join([msgspec.json.encode(spec)] * count))
+        await client.submit_bulk(b"\n".join([msgspec.json.encode(spec)] * count))
 
     async def is_failing() -> bool:
         cluster = await client.get_cluster()

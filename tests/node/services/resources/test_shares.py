@@ -21,7 +21,6 @@ from node.execution.host.plugin_calls import ListResources, RequestPermit, Reque
 from node.problems import Refused
 from node.service import ServiceHost, make_services
 from node.services.resources.key_locks import LOCK_TTL
-from node.services.resources.rates import LOCK_TENANT
 from node.services.resources.service import ResourceService
 from node.services.resources.shares import MAX_REQUEST_TIME, LockPlan, Share, plan_locks
 from sharding.placement import Candidate
@@ -56,14 +55,13 @@ def test_a_small_concurrency_goes_to_the_first_regions_by_name() -> None:
 
 
 def test_the_mesh_lock_is_needed_while_a_node_may_rely_on_it() -> None:
-    def plan(*electorates: dict[str, str], is_final: bool = True) -> LockPlan:
+    def plan(*electorates: dict[str, str]) -> LockPlan:
         voters = [[Candidate(NodeId(node), region=region) for node, region in one.items()] for one in electorates]
-        return plan_locks([Electorate(one, replicas=3, slots=8) for one in voters], is_upgrade_final=is_final)
+        return plan_locks([Electorate(one, replicas=3, slots=8) for one in voters])
 
     one, two = {"a": "us"}, {"a": "us", "b": "eu"}
     assert plan() == plan(one) == plan({"a": "local"}, one) == LockPlan((), needs_mesh_lock=True)
     assert plan(one, two) == plan(two, one) == LockPlan(("eu", "us"), needs_mesh_lock=True)
-    assert plan(two, is_final=False) == LockPlan(("eu", "us"), needs_mesh_lock=True)
     assert plan(two) == LockPlan(("eu", "us"), needs_mesh_lock=False)
 
 
@@ -269,24 +267,6 @@ async def test_a_lost_region_withholds_its_share_until_it_is_forgotten(regions: 
         regions.cores[name].core.leases.forget_nodes(frozenset([NodeId("ap")]))
     await regions.run(5, regions.take_tokens, "eu")
     assert (await regions.measure_rates("eu")).total() in (35, 36)
-
-
-@pytest.mark.costly
-async def test_the_rate_holds_while_only_one_side_knows_that_the_upgrade_is_final(regions: Regions) -> None:
-    await regions.change_setting(f"rates.{KEY}", "3/s")
-    for host in regions.hosts.values():
-        host.health.outdated_nodes = ["eu"]
-    assert (await regions.measure_rates()).total() in (35, 36)
-    with pytest.raises(Refused, match="is held by"):
-        await asyncio.gather(
-            regions.hosts["eu"].locks.acquire(LOCK_TENANT, KEY, holder="3.4.0", ttl=4, key="k"), regions.deliver()
-        )
-
-    regions.divide("ap us", "eu")
-    regions.announce()
-    regions.hosts["eu"].health.outdated_nodes = []
-    assert (await regions.measure_rates("us eu")).keys() == {"us", "eu"}
-    regions.check_spacing(1 / 3)
 
 
 @pytest.mark.costly

@@ -24,7 +24,7 @@ from tests.support.waiting import HANG_TIMEOUT, wait_until
 async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: RunningNode, owner: AsyncClient) -> None:
     async with AsyncClient([node.url], await create_tenant(owner, "few", tasks=2)) as client:
         tasks = [await client.submit_task(YEARLY_TASK, key=key) for key in "aaba"]
-        for attempt in (client.submit_task(YEARLY_TASK), client.submit_batch(encode(YEARLY_TASK))):
+        for attempt in (client.submit_task(YEARLY_TASK), client.submit_bulk(encode(YEARLY_TASK))):
             with pytest.raises(
                 ProblemError, match="its quota tasks is 2: it must wait until tasks have ended"
             ) as error:

@@ -154,7 +154,7 @@ async def test_a_body_cannot_name_another_tenant(node: RunningNode, both: TwoTen
             with pytest.raises(ProblemError, match=r"your token is for|no valid access token|secrets of your tenant"):
                 await attempt
         lines = SMALL_TASK, SMALL_TASK, foreign, {**SMALL_TASK, "isolated": False}
-        ids = (await curious.submit_batch(b"\n".join(map(encode, lines)))).ids
+        ids = (await curious.submit_bulk(b"\n".join(map(encode, lines)))).ids
         assert [task and (await curious.get_task(task)).spec["isolated"] for task in ids] == [
             True,
             True,

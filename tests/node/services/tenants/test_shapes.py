@@ -96,7 +96,7 @@ async def test_a_bulk_submit_refuses_only_the_bad_lines_of_a_shape(owner: AsyncC
         tasks = [("items/0", 0), ("items/1", 9), ("../x", 1), ("items/2", 5), ("items/3", 10), ("//example.org/", 1)]
         lines = [encode({"source": {"connection": "bulk", "url": url}, "priority": n, **DISCARD}) for url, n in tasks]
         result = await owner.request(
-            "POST", "/v1/tasks/batch", BulkSubmitResult, body=b"\n".join(lines), media="application/x-ndjson"
+            "POST", "/v1/tasks/bulk", BulkSubmitResult, body=b"\n".join(lines), media="application/x-ndjson"
         )
         assert [rejected.line for rejected in result.rejected] == [3, 5, 6]
         assert [(await wait_for_task(owner, task)).priority for task in result.ids if task] == [0, 9, 5]

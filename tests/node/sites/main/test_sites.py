@@ -43,6 +43,13 @@ async def client(node: RunningNode) -> AsyncIterator[AsyncClient]:
         yield connected
 
 
+async def test_a_site_of_an_unsupported_version_is_told_to_upgrade(client: AsyncClient) -> None:
+    site = await join_site(client, "outdated")
+    status, problem = await site.sync(SiteReport(version="3.0.0"))
+    assert (status, "start it with the same data directory" in problem["detail"]) == (409, True)
+    assert (await site.sync(SiteReport(version="3.1.0")))[0] == 200
+
+
 async def test_an_older_site_is_refused_and_its_token_stays_valid(client: AsyncClient) -> None:
     token = (await client.add_site("older")).token
     status, problem = await SiteCaller(token).enroll(protocol=0)

@@ -9,6 +9,7 @@ import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -17,6 +18,7 @@ from node.core.protocol.jobs import FixedPlan, JobKey, JobReport, TaskPast
 from node.execution.jobs import small_runs
 from node.execution.jobs.planning import agree_on_plan
 from plugins.sql.writing.sink import SqlSink
+from plugins.sql.writing.table_states import StoredStates
 from state.facts import FIRST_RUN
 from tests.plugins.databases import Session, name_state_table, open_session, shared
 from tests.support.group_commits import TABLE, TRIGGERS, PagesSource, Worker, count_stored, create_worker
@@ -100,12 +102,14 @@ async def test_a_receipt_stands_for_the_whole_state(worker: Worker) -> None:
     assert worker.select("SELECT * FROM items WHERE id > 0") == [(1, 5, None), (2, 2, "old")]
 
 
-async def test_receipts_become_short_only_when_all_nodes_read_that_form(worker: Worker) -> None:
+async def test_short_receipts_follow_long_ones(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     def list_short_receipts() -> list[tuple[str]]:
         return worker.select("SELECT task FROM _collect_identities WHERE identity LIKE '~%' AND length(identity) < 40")
 
-    for number in (1, 2):
-        await worker.run(f"t{number}", [{"id": number}], mesh_protocol=8)
+    with monkeypatch.context() as patch:  # a table that has no first receipt yet
+        patch.setattr(StoredStates, "_insert_missing_identities", mock.AsyncMock())
+        for number in (1, 2):
+            await worker.run(f"t{number}", [{"id": number}])
     assert worker.select("SELECT task FROM _collect_identities") == [("first",), ("t1",), ("t2",)]
     assert list_short_receipts() == []
 

@@ -1,6 +1,7 @@
 """The tasks of a bulk submit in one table. Real jobs write, and a plain SELECT is the judge."""
 
 import asyncio
+import contextlib
 import dataclasses
 import random
 from collections.abc import Collection, Iterator, Sequence
@@ -19,7 +20,7 @@ from plugins.sql.writing.writer import ShardWriter
 from state.facts import FIRST_RUN
 from tests.plugins.databases import Session, open_session, query_file, shared
 from tests.plugins.sql.writing.batch_tasks import APPEND, BATCH, MODES, name_task
-from tests.support.group_commits import Worker, count_stored, create_worker
+from tests.support.group_commits import Worker, count_stored, create_worker, forbid_receipts
 
 __all__ = ["shared"]
 
@@ -172,12 +173,13 @@ async def test_a_receipt_takes_a_few_bytes(worker: Worker) -> None:
 
 
 @pytest.mark.core("postgresql-*")
-@pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_a_task_returns_to_its_receipt(worker: Worker, is_upgraded: bool) -> None:
+@pytest.mark.parametrize("has_receipts", [True, False])
+async def test_a_task_returns_to_its_receipt(worker: Worker, has_receipts: bool) -> None:
     pages: list[list[Record]] = [[{"id": n, "a" if n % 2 else "b": n}] for n in range(6)]
     await worker.run(name_task(0), pages[0])
-    await run_tasks(worker, 1, pages[1:], is_mesh_upgraded=is_upgraded)
-    assert len(worker.list_receipts()) == (0 if is_upgraded else 5)
+    with contextlib.nullcontext() if has_receipts else forbid_receipts():
+        await run_tasks(worker, 1, pages[1:])
+    assert len(worker.list_receipts()) == (0 if has_receipts else 5)
     worker.session.run("UPDATE items SET a = 9, b = 9")
 
     # A later run clears only the column that its task has written.
@@ -194,7 +196,7 @@ async def test_a_task_returns_to_its_receipt(worker: Worker, is_upgraded: bool) 
 
 @pytest.mark.core("*-postgresql", "steps-mariadb")
 @pytest.mark.parametrize("worker", ["postgresql", "mariadb"], indirect=True)
-@pytest.mark.parametrize("rival", ["group", "outdated", "steps"])
+@pytest.mark.parametrize("rival", ["group", "steps"])
 async def test_a_frozen_group_stores_nothing_twice(worker: Worker, rival: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if worker.session.url.startswith("postgresql"):
         [(database,)] = worker.select("SELECT current_database()")
@@ -208,7 +210,7 @@ async def test_a_frozen_group_stores_nothing_twice(worker: Worker, rival: str, m
         with monkeypatch.context() as patch:
             if rival == "steps":
                 patch.setattr(small_runs, "MAX_RECORDS", 0)
-            await other.run(name_task(2), [{"id": 2}], sink=APPEND, is_mesh_upgraded=rival != "outdated")
+            await other.run(name_task(2), [{"id": 2}], sink=APPEND)
         assert worker.select("SELECT id FROM items") == [(0,), (1,), (2,)]
         return await write_rows(group, loads)
 
