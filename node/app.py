@@ -81,7 +81,7 @@ class NodeApp(LocalNode):
     """A node with its network, its API and its services.
 
     `join`: a token. `salvage`: start without the damaged parts of log and archive. `services`: its capabilities.
-    `own_address`, `online_since`: those of the previous start in this process.
+    `own_address`, `online_since`: their values in the previous start in this process.
     """
 
     def __init__(

@@ -212,7 +212,7 @@ class ReferenceTask(msgspec.Struct):
 class FindReferenceTasks(Call[list[ReferenceTask]], name="reference-tasks"):
     """Health checks -> tasks: find such tasks in the whole mesh, best first.
 
-    `server`: as in `ServerKey`. The later fields are those of the failing `Workload`.
+    `server`: as in `ServerKey`. The later fields describe the failing `Workload`.
     """
 
     tenant: str

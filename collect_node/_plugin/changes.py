@@ -155,7 +155,7 @@ class MirrorCounter(Protocol):
         """Say why a load, or a TRUNCATE, must not delete the rows of a table's copy unasked; "" if it may."""
 
     async def find_emptied_copies(self, tables: Mapping[str, "TableState"], names: Collection[str]) -> list[str]:
-        """Return those of the named tables whose copies somebody else has emptied or dropped."""
+        """Return the named tables whose copies somebody else has emptied or dropped."""
 
 
 class Renames(msgspec.Struct, frozen=True, kw_only=True):
@@ -232,29 +232,23 @@ class ChangeContext(msgspec.Struct, frozen=True, kw_only=True):
     """What a source that `captures_changes` must know about its task.
 
     Attributes:
-        owner: Identifies the task among those of all meshes, for the names of what the source creates on its server.
-        mirrors: The sink holds a mirror. Otherwise it gets a history.
-        whole_transactions: The sink can `flush`, so a commit may wait for the end of a transaction of any size.
-        exact_resume: The shard resumes where the sink has committed. Otherwise it may resume at an earlier position.
-        starts_over: The sink has records from before a full refresh.
-        is_reload: With `starts_over`: nobody has asked for a full refresh, so the sink keeps the rows that it keeps
-            after a delete.
-        earlier_tables: With `is_reload`: the states of the tables before it, as far as they are known.
-        named_tables: The tables that `[streams]` names without wildcards.
-        get_rules: Returns the rules for the table with this name.
-        admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for a new table that the task
-            holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the table.
-        explain_unmasking: Says how these renames of a table may let hidden values pass under a name that the task has
-            admitted; "" if they cannot.
-        list_names: Returns the tables and columns that the task has admitted, if its checkpoints must keep them.
-        commit_seconds: The time between two commits of a history.
-        interleaves_tables: The batches of a history must keep the order of the changes across tables.
-        needs_old_rows: The task has a transform or a key of its own, or it `publishes`. Records should have `OLD_ROW`.
-        publishes: The sink `publishes_changes`.
-        counter: None if nothing is written, as in a preview.
-        refuses_tables: A preview raises for a table that cannot be followed. A task that has begun only stops it.
-        editor: None if the sink holds no mirror, or if nothing is written.
-        host: The name of the node, for the fault of a table that stops.
+        owner: Identifies the task among the tasks of all meshes, for the names of what the source creates on its
+        server. mirrors: The sink holds a mirror. Otherwise it gets a history. whole_transactions: The sink can `flush`,
+        so a commit may wait for the end of a transaction of any size. exact_resume: The shard resumes where the sink
+        has committed. Otherwise it may resume at an earlier position. starts_over: The sink has records from before a
+        full refresh. is_reload: With `starts_over`: nobody has asked for a full refresh, so the sink keeps the rows
+        that it keeps after a delete. earlier_tables: With `is_reload`: the states of the tables before it, as far as
+        they are known. named_tables: The tables that `[streams]` names without wildcards. get_rules: Returns the rules
+        for the table with this name. admit_table: `admit_table(name, is_first_look=..., is_followed=...)` is False for
+        a new table that the task holds back. `is_first_look`: the log begins anew. `is_followed`: the position has the
+        table. explain_unmasking: Says how these renames of a table may let hidden values pass under a name that the
+        task has admitted; "" if they cannot. list_names: Returns the tables and columns that the task has admitted, if
+        its checkpoints must keep them. commit_seconds: The time between two commits of a history. interleaves_tables:
+        The batches of a history must keep the order of the changes across tables. needs_old_rows: The task has a
+        transform or a key of its own, or it `publishes`. Records should have `OLD_ROW`. publishes: The sink
+        `publishes_changes`. counter: None if nothing is written, as in a preview. refuses_tables: A preview raises for
+        a table that cannot be followed. A task that has begun only stops it. editor: None if the sink holds no mirror,
+        or if nothing is written. host: The name of the node, for the fault of a table that stops.
 
     """
 

@@ -20,7 +20,7 @@ RunRank = tuple[int, Any, str]
 
 
 class FinishedRun(Protocol):
-    """A run that was handed to `Sink.publish`. The members are those of `RunSummary`."""
+    """A run that was handed to `Sink.publish`. `RunSummary` describes its members."""
 
     @property
     def run(self) -> str:

@@ -377,7 +377,7 @@ def _build_array_converter(target: Type, convert_list: Converter, on_special: Sp
         return list(map(convert_items, value)) if type(value) is list else _apply_unless_null(convert_item, value)
 
     def convert_array(value: Any) -> Any:
-        # The dimensions of the value are those of its first item that is not null.
+        # The value has the dimensions of its first item that is not null.
         first = value
         depth = 0
         while type(first) is list and first:

@@ -628,7 +628,7 @@ class AsyncClient(Connection):
         """List the batches, which are named sets of tasks that run once.
 
         Args:
-            tenant: Only those of this tenant.
+            tenant: Only the batches of this tenant.
             limit: The most batches to return. The default is 50.
 
         Returns:
@@ -708,7 +708,7 @@ class AsyncClient(Connection):
 
         Args:
             state: Only tasks in one of these states, such as `["running", "paused"]`.
-            tenant: Only those of this tenant.
+            tenant: Only the tasks of this tenant.
             name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
             last_run: Only tasks whose last run has ended in this state.
             batch: Only tasks of this batch.
@@ -746,7 +746,7 @@ class AsyncClient(Connection):
 
         Args:
             state: Only tasks in one of these states, such as `["running", "paused"]`.
-            tenant: Only those of this tenant.
+            tenant: Only the tasks of this tenant.
             name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
             batch: Only tasks of this batch.
             error: Only tasks whose last run has ended with this error. It is the `cause` of a failure, or any part of
@@ -1133,7 +1133,7 @@ class AsyncClient(Connection):
 
         Args:
             search: Words that must all occur in the name of the table, of its task, of its source or of its sinks.
-            tenant: Only those of this tenant.
+            tenant: Only the streams of this tenant.
             limit: The most items on the page, up to 1,000.
             cursor: The `next` of the previous page. By default the first page is returned.
 
@@ -1292,7 +1292,7 @@ class AsyncClient(Connection):
                 failed and partial tasks, unless you give a `state`.
             arguments: The options of the action. `"prioritize"` takes a priority, as in `{"priority": 9}`.
             state: Only tasks in one of these states, such as `["running", "paused"]`.
-            tenant: Only those of this tenant.
+            tenant: Only the tasks of this tenant.
             name: Only tasks with this name. Wildcards are allowed, as in `shop-*`.
             last_run: Only tasks whose last run has ended in this state.
             batch: Only tasks of this batch.
@@ -1586,7 +1586,7 @@ class AsyncClient(Connection):
         Args:
             task: Only sites that run this task. Each of them then lists only this task.
             label: Only sites that have all these labels, given as a dict or as texts in the form `KEY=VALUE`.
-            tenant: Only those of this tenant.
+            tenant: Only the sites of this tenant.
 
         Returns:
             The sites, ordered by name.
@@ -2437,7 +2437,7 @@ class AsyncClient(Connection):
         """List the named connections.
 
         Args:
-            tenant: Only those of this tenant.
+            tenant: Only the connections of this tenant.
 
         Returns:
             The connections, without their credentials.
@@ -2648,7 +2648,7 @@ class AsyncClient(Connection):
 
         Args:
             task: Only tasks with this name, id or pattern. By default all tasks are covered.
-            tenant: Only those of this tenant.
+            tenant: Only the tasks of this tenant.
             plan: Only report what would happen, and change nothing.
 
         Returns:
@@ -2676,7 +2676,7 @@ class AsyncClient(Connection):
             field: The name of the field by which rows are selected.
             values: The values to erase. They are compared as exact text, so `"7"` finds the number 7, but not `"007"`.
             task: Only tasks with this name, id or pattern. By default all tasks are covered.
-            tenant: Only those of this tenant.
+            tenant: Only the tasks of this tenant.
             plan: Only report what would happen, and change nothing.
             yes: Confirm the deletion.
 

@@ -1,4 +1,4 @@
-"""Lets `collect copy` call the functions of this process, such as lambdas, closures and those of a notebook.
+"""Lets `collect copy` call the functions of this process, such as lambdas, closures and the functions of a notebook.
 
 The functions are not sent, so they may use open connections and other objects that exist only here. Each is served
 by a thread at a socket in a private folder. A request is None, for a description of the function, a list of rows,

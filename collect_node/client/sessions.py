@@ -35,7 +35,10 @@ class LoopSessions:
         return self._sessions[loop].session
 
     async def close_session(self) -> None:
-        """Close the session of the running loop. Those of other loops may have requests in progress, and stay open."""
+        """Close the session of the running loop.
+
+        The sessions of other loops may have requests in progress, and stay open.
+        """
         opened = self._sessions.pop(asyncio.get_running_loop(), None)
         if opened is not None:
             await opened.lifetime.aclose()

@@ -106,7 +106,7 @@ else:
     class _PathFolder:
         """A folder that is reached by its path, on systems that cannot open files relative to a descriptor.
 
-        `parts`: those of its portable path. The prefix that they get lifts the limit of 260 characters.
+        `parts`: the segments of its portable path. The prefix that they get lifts the limit of 260 characters.
         """
 
         def __init__(self, parts: tuple[str, ...]) -> None:

@@ -158,8 +158,8 @@ class TableTarget(ABC):
 class SinkDriver:
     """Drives the sink as a node does.
 
-    `refused`: the errors of the records that became dead letters. `warnings`: those of the sink. `site`: the site for
-    which the next instances of the sink write.
+    `refused`: the errors of the records that became dead letters. `warnings`: the warnings of the sink. `site`: the
+    site for which the next instances of the sink write.
     """
 
     def __init__(self, target: TableTarget) -> None:

@@ -102,7 +102,7 @@ class RunReport(msgspec.Struct, kw_only=True):
     """Where the time of a run went, and its errors. Times are seconds.
 
     - `last_error`: why the last run of the task failed, whichever run the report is about.
-    - `dead_letters`: those of all runs.
+    - `dead_letters`: the dead letters of all runs.
     - `usual`: the median duration of the other runs that succeeded.
     - `stages`: the time in the source, at the rate limit, in the transforms and in the sinks, summed over all shards.
     - `errors`: one line for each cause, with its count and an example.

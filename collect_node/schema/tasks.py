@@ -491,7 +491,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     - `runs_at`: the time of the first run, or null for at once.
     - `ranges`, `since`: the parts of the range that are missing, or the cursor at which an incremental run begins.
     - `sinks`: where the rows would go.
-    - `streams`: those of the existing task, with the cursors at which the run begins.
+    - `streams`: the streams of the existing task, with the cursors at which the run begins.
     - `nodes`: the names of the live nodes that could run the task now.
     - `shards`: the number of shards that the source is asked to cut a table into. It decides when a run starts, and
       makes fewer for little data. Null if `range.step` decides.

@@ -346,7 +346,10 @@ class Copier:
         raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
 
     async def _clean_up(self, work_folders: Sequence[Path]) -> None:
-        """Remove what the next call does not need. `work_folders`: those of single files from earlier calls."""
+        """Remove what the next call does not need.
+
+        `work_folders`: the work folders that earlier calls have left for single files.
+        """
         cleanup = decide_cleanup(self._call, self._outcome)
         if self._call.run and not cleanup.keeps_run:
             await self._outputs.discard_staged_rows()

@@ -1,4 +1,4 @@
-"""The connections that a command can use without a node: those in the user's own file, and those of local nodes."""
+"""The connections that a command can use without a node: from the user's own file, and from local nodes."""
 
 import contextlib
 import json
@@ -157,7 +157,7 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
 
 
 def _list_local_names(tenant: str) -> list[str]:
-    """Name the connections in the user's file, and those of the nodes on this host."""
+    """Name the connections in the user's file, and in the nodes on this host."""
     folders = [load_node_config(None).node.data_dir, *_list_node_folders()]
     stored = [file.name.rpartition("@") for folder in folders for file in folder.glob("secrets/*@*")]
     return [*read_local_connections(), *(name for name, _, owner in stored if owner == tenant)]

@@ -32,7 +32,8 @@ RELOAD_REMEDY = "the same command loads the table again"
 class TableComparer:
     """Compares the tables of a migration with their copies.
 
-    `plugins`: those of a diff task that has all `tables`. `on_read` gets each number of rows read from the source.
+    `plugins`: the plugins of a diff task that has all `tables`. `on_read` gets each number of rows read from the
+    source.
 
     Attributes:
         row_counts: The rows of each table when it was last compared whole.

@@ -159,7 +159,7 @@ async def find_zone_changes(endpoints: Endpoints, plan: StructurePlan) -> list[Z
 
 
 async def _find_nested_changes(endpoints: Endpoints, plan: StructurePlan) -> tuple[list[str], list[str]]:
-    """Name the columns of arrays, and those of ranges, whose times gain or lose their zone."""
+    """Name the columns of arrays and of ranges whose times gain or lose their zone."""
     source = endpoints.source
     arrays: list[str] = []
     ranges: list[str] = []

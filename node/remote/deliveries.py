@@ -113,8 +113,8 @@ class End(msgspec.Struct, tag=5, array_like=True):
 class Head(msgspec.Struct, kw_only=True):
     """The newest commit of a site in a sink. It is stored as the position of the shard.
 
-    `sequence`: counts the commits. `records`, `refused`: those of the run so far that the sink has stored, and that it
-    has refused. `stopped`: the tables whose changes are left out.
+    `sequence`: counts the commits. `records`, `refused`: the numbers of the run's rows so far that the sink has stored,
+    and that it has refused. `stopped`: the tables whose changes are left out.
     `mirrors`: the counts of the site's rows in each mirror. `checked_at`: when the mirrors were last checked for having
     been emptied, in seconds since the epoch.
     """
@@ -186,8 +186,8 @@ class TableRefused(msgspec.Struct, tag=21, array_like=True):
 class StoppedTables(msgspec.Struct, tag=22, array_like=True):
     """The tables that the receiver has stopped.
 
-    `tables`: those of `Head.stopped`. The message is sent before the answer for that head. Until a session has this
-    message, no table is stopped.
+    `tables`: the tables in `Head.stopped`. The message is sent before the answer for that head. Until a session has
+    this message, no table is stopped.
     """
 
     tables: dict[str, StoppedTable]

@@ -87,7 +87,7 @@ class RefusedRecord(msgspec.Struct, array_like=True):
 
 
 class SinkFailure(msgspec.Struct):
-    """The fields are those of `FailedReport`. `table`: that of a `TableError`."""
+    """An error of a remote sink; `FailedReport` describes the fields. `table`: the table of a `TableError`."""
 
     error: str
     code: str

@@ -31,7 +31,9 @@ _BSON = ("mongodb", "bson")
 
 
 class RowLayout:
-    """The fields of one comparison. A table has two columns for each of the `comparers`, and those of the key first.
+    """The fields of one comparison.
+
+    A table has two columns for each of the `comparers`, and the columns of the key come first.
 
     `first`: the first batch of the source that has a schema or records.
     """

@@ -20,7 +20,10 @@ _decode_status = msgspec.json.Decoder(TargetStatus).decode
 
 @dataclass
 class TargetStore:
-    """The targets in the sink. `plugins`: those of the whole task. Each call opens the sink, and closes it again."""
+    """The targets in the sink.
+
+    `plugins`: the plugins of the whole task. Each call opens the sink, and closes it again.
+    """
 
     plugins: JobPlugins
 

@@ -22,7 +22,7 @@ _UNMASKED = Fault(code=UNMASKED_CODE, remedies=(FULL_REFRESH,))
 
 
 class FollowedTables:
-    """The tables of one attempt. `states`: those of its position, by name."""
+    """The tables of one attempt. `states`: the states of the tables in its position, by name."""
 
     def __init__(
         self,

@@ -60,7 +60,7 @@ class Table(msgspec.Struct, kw_only=True):
 
 
 async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Table]:
-    """Describe those of the tables that exist."""
+    """Describe each of the tables that exists."""
     among = f"IN ({', '.join(map(quote_text, ['', *names]))}) AND database = currentDatabase()"
     listed = (
         "SELECT name, engine, total_rows, comment, sorting_key, partition_key, dependencies_table FROM system.tables"

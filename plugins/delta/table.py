@@ -303,7 +303,7 @@ class DeltaLakeTable(LakeTable[Any]):
             yield rows
 
     def _read_mapped_columns(self, log: _Log, name: str, columns: Container[str]) -> Iterator["pa.Table"]:
-        """Yield the rows of a data file with those of these columns that it has, under their names in the table."""
+        """Yield the rows of a data file with each of these columns that it has, under their names in the table."""
         from plugins.delta.mapping import MissingFieldIds, match_fields, rename_parts
 
         mode = _get_settings(log).get(_MAPPING_MODE, "none")

@@ -20,8 +20,8 @@ _KEPT_HEADERS = frozenset({
     "connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade",
     "proxy-authenticate", "proxy-authentication-info", "proxy-authorization",
 })  # fmt: skip
-"""The headers that a 304 does not update (RFC 9111, section 3.2): those on which the stored body depends, and those of
-one connection. Many servers give an empty response a default `Content-Type`."""
+"""The headers that a 304 does not update (RFC 9111, section 3.2): the headers on which the stored body depends,
+and the headers of one connection. Many servers give an empty response a default `Content-Type`."""
 
 
 class _CachedResponse(msgspec.Struct, array_like=True):
@@ -51,7 +51,7 @@ def update_conditional_headers(conditions: Mapping[str, str], not_modified: Mapp
 
 
 def _merge_headers(stored: CIMultiDict[str], not_modified: Mapping[str, str]) -> CIMultiDict[str]:
-    """Return the stored headers with those of a 304 in their place (RFC 9111, section 4.3.4)."""
+    """Return the stored headers updated with the headers of a 304 (RFC 9111, section 4.3.4)."""
     received = CIMultiDict(not_modified)
     of_connection = {name.strip().lower() for names in received.getall("Connection", ()) for name in names.split(",")}
     updates = CIMultiDict(pair for pair in received.items() if pair[0].lower() not in _KEPT_HEADERS | of_connection)

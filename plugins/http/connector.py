@@ -292,7 +292,7 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
 async def open_response(
     session: aiohttp.ClientSession, method: str, url: URL, *, seconds: float, is_large: bool = False, **options: Any
 ) -> AsyncIterator[aiohttp.ClientResponse]:
-    """Send a request and yield its response, which may be a redirect. `options`: those of `session.request`.
+    """Send a request and yield its response, which may be a redirect. `options` go to `session.request`.
 
     Raises TimeoutError unless the whole response arrives within `seconds`. The wait for a free connection does not
     count, as it would in aiohttp's total timeout. `is_large`: the limit applies to each part of the response instead.
@@ -337,7 +337,7 @@ async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:
 
 
 def _create_tls_context(ca_file: str) -> ssl.SSLContext:
-    """Create a TLS context that trusts the certificate authorities in this file, and those of the system."""
+    """Create a TLS context that trusts the certificate authorities in this file, and the authorities of the system."""
     context = ssl.create_default_context()
     context.load_verify_locations(ca_file)
     return context

@@ -3,7 +3,7 @@
 APIs have their own codes for success, and write their messages in any language. So the code of a page without rows is
 compared with the *usual* one, which is that of the pages with rows. For a later page, that is the code of the page
 before, which its position keeps. A first page has none before it, so `UsualStatus` remembers the code of other first
-pages: those of other parents, windows, slices, lines and tasks of a batch, and those of earlier runs.
+pages: in other parents, windows, slices, lines and tasks of a batch, and in earlier runs.
 """
 
 import asyncio

@@ -166,7 +166,7 @@ class TimeFilter:
         return self._zone.mark_as_local(highest) if self._has_local_times else highest
 
     def _convert_bound(self, bound: Any) -> Any:
-        """Return a time in the form in which it can be compared with those of the records: local, or an instant."""
+        """Return a time in the form in which it can be compared with the times of the records: local, or an instant."""
         return self._zone.to_local_time(bound) if self._has_local_times else self._zone.to_instant(bound)
 
     def cap_cursor(self, batch: Batch, began: str | None, now: float) -> None:
@@ -206,7 +206,7 @@ class TimeFilter:
         batch.max_cursor = highest or ""
 
     def _postpone_records(self, batch: Batch, values: Sequence[Any], recent: list[bool], now: float) -> None:
-        """Leave the `recent` records to a later run, if their times have a zone. `values`: those of the field."""
+        """Leave the `recent` records to a later run, if their times have a zone. `values`: the values of the field."""
         assert self._filter is not None
         later = [is_recent and future.has_zone(value) for value, is_recent in zip(values, recent, strict=True)]
         if not any(later):

@@ -35,7 +35,7 @@ class RowReader:
         self._deleted_keys: dict[str, pa.ChunkedArray] = {}
 
     def read_rows(self, task: FileScanTask, names: Sequence[str] | None) -> Iterator[pa.Table]:
-        """Yield the rows of a file, with those of the named columns that have values in it."""
+        """Yield the rows of a file, with the named columns that have values in it."""
         fields = [field for field in self._metadata.schema().fields if names is None or field.name in names]
         deleted = pa.chunked_array(self._list_deleted_positions(task), pa.int64()).combine_chunks()
         start = 0

@@ -43,7 +43,7 @@ class Messages(NamedTuple):
 def encode_plain_messages(
     topic: str, records: Sequence[Record], originals: Sequence[Record], key: Sequence[str]
 ) -> Messages:
-    """Encode each record as one JSON object. Raises RecordsRefused with those of the `originals` that cannot be.
+    """Encode each record as one JSON object. Raises RecordsRefused with the `originals` that cannot be encoded.
 
     Args:
         topic: The topic of the messages.

@@ -390,7 +390,7 @@ def read_parquet_schema(store: FileStore, name: str) -> "pa.Schema":
 
 
 def read_parquet(store: FileStore, name: str, columns: Sequence[str] | None = None) -> Iterator["pa.Table"]:
-    """Yield the rows of a file, with those of the columns that it has."""
+    """Yield the rows of a file, with each of the columns that it has."""
     import pyarrow as pa
 
     from plugins.files.formats.parquet_tables import read_batches

@@ -144,7 +144,7 @@ class EventDecoder:
         self.read_bytes = 0
         mirrors = self._context.changes.mirrors
 
-        # Updates without a document are grouped, to be read at once: those of one transaction, or in a mirror all
+        # Updates without a document are grouped, to be read at once: the updates of one transaction, or in a mirror all
         # between two DDL events, and of these only the last of each document.
         ddl_count = 0
         documents: dict[int, Any] = {}

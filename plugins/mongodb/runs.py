@@ -166,7 +166,7 @@ class SeenKeys:
                 yield {"$or": [match_key(key["_id"]["key"], is_collated=is_collated) for key in keys]}
 
     async def delete_documents(self, run: SinkContext, documents: Sequence[Any], *, is_soft: bool) -> int:
-        """Delete or mark those of these raw documents that the task has written last, and count them."""
+        """Delete or mark each of these raw documents that the task has written last, and count them."""
         await require_newest_run(self._collection, run)
         keyed = [document for document in documents if all(field in document for field in self._key)]
         ids = [{**self._owner, "key": build_upsert(document.raw, self._key).key} for document in keyed]

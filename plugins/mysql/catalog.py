@@ -304,7 +304,7 @@ class LogCatalog:
         notes.skips = {name: places for name, places in notes.skips.items() if reached < places[1]}
 
     def _take_infos(self, names: Collection[str]) -> dict[str, TableInfo]:
-        """Describe those of the tables that exist, with the loads that are due. These then count as requested."""
+        """Describe each of the tables that exists, with the loads that are due. These then count as requested."""
         reloads = {**self._take_cascades(), **self.notes.reloads}
         self.notes.reloads = {}
 

@@ -1472,7 +1472,10 @@ async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettin
 
 
 def _has_large_integers(values: Sequence[Any], classes: set[type]) -> bool:
-    """Check whether all values are integers, and one needs an unsigned type. `classes`: those of the values."""
+    """Check whether all values are integers, and one needs an unsigned type.
+
+    `classes`: the Python classes of the values.
+    """
     return int in classes and classes <= _INTEGER_TYPES and max(filter(None, values), default=0) > MAX_INT64
 
 

@@ -58,5 +58,5 @@ async def _correct_column(packet: Awaitable[Any]) -> Any:
 
 
 def create_connection(**arguments: Any) -> Any:
-    """Return a connection that is not open yet. `arguments`: those of `asyncmy.Connection`."""
+    """Return a connection that is not open yet. `arguments`: the keyword arguments of `asyncmy.Connection`."""
     return _Connection(**arguments)  # type: ignore[no-untyped-call]  # Cython

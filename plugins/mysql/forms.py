@@ -57,7 +57,7 @@ class TableForm(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclasses.dataclass
 class FormChange:
-    """What a statement has done. The fields are those of `Alteration`, but `filled` has the values of the driver.
+    """What a statement has done. `Alteration` describes the fields, but `filled` has the values of the driver.
 
     `reason`: why values may have changed in an unknown way; "" if they have not. `is_compatible`: later changes fit the
     earlier copy nevertheless. `keeps_old_values`: the reason concerns only new columns.

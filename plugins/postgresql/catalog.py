@@ -289,7 +289,7 @@ def _format_identities(relations: Sequence[CatalogTable | CatalogPartition], ide
 
 
 async def read_tables(db: Database, schema: str | None, names: Sequence[str], publication: str) -> list[CatalogTable]:
-    """Describe those of the named tables that exist."""
+    """Describe each of the named tables that exists."""
     located = [db.locate_table(schema, name) for name in names]
     schemas = [real_schema for real_schema, _ in located]
     async with db.transaction(read_only=True):

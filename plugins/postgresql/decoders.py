@@ -1,4 +1,4 @@
-"""Chooses how the changes of each table are decoded: with the columns of the log, or with those of its copy."""
+"""Chooses how the changes of each table are decoded: with the columns of the log, or with the columns of its copy."""
 
 import functools
 from collections.abc import Callable, Iterable, Sequence

@@ -63,7 +63,7 @@ class StoredTable(NamedTuple):
 
 
 async def read_tables(db: Database, quoted_names: Sequence[str]) -> dict[str, StoredTable]:
-    """Describe those of the tables that exist, by quoted name."""
+    """Describe each of the tables that exists, by quoted name."""
     tables = {}
     for group in split_tables(quoted_names):  # for many more, the server would spend seconds on JIT compilation
         for name, text in await db.fetch_rows(_TABLES, group):

@@ -40,7 +40,9 @@ class NumberedForm(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FormDifference(NamedTuple):
-    """The fields are those of `Alteration`. `reason`: why the table must be loaded again; "" if it need not.
+    """How a table has changed; `Alteration` describes the fields.
+
+    `reason`: why the table must be loaded again; "" if it need not.
 
     `only_adds_or_drops`: columns were added or dropped, and the others have their names and their values.
     """

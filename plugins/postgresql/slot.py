@@ -130,7 +130,7 @@ class ReplicationSlot:
                 raise
 
     async def update_publication(self, db: Database, tables: Sequence[CatalogTable]) -> dict[str, str]:
-        """Publish exactly those of the tables that can be followed. Returns the others that are missing, with why."""
+        """Publish exactly the given tables that can be followed. Returns the others that are missing, with why."""
         wanted = [table for table in tables if not table.find_problem()]
         problems = {}
         if self.owns_publication:

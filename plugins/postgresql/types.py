@@ -1,8 +1,8 @@
 """The types of PostgreSQL. A declaration is written as the server's `format_type` writes it.
 
 A domain is declared as its base type. An array is a list, with one level for each `[]` of its declaration. All types
-that the table does not name are text, as the server writes them: enums, composite types and those of extensions. Their
-declarations name types that another database may not have.
+that the table does not name are text, as the server writes them: enums, composite types and the types of extensions.
+Their declarations name types that another database may not have.
 """
 
 import functools

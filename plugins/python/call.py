@@ -26,7 +26,7 @@ _idle_threads: list[tuple[Any, ThreadPoolExecutor]] = []
 
 
 def select_arguments(function: Any, offered: Mapping[str, Any]) -> dict[str, Any]:
-    """Return those of the offered arguments that the function takes. Raises Permanent if it needs others."""
+    """Return the offered arguments that the function takes. Raises Permanent if it needs others."""
     try:
         signature = inspect.signature(function)
         takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values())

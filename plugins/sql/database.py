@@ -420,7 +420,7 @@ class Database(abc.ABC):
     name: ClassVar[str]
     """The name to show in messages."""
     default_schema: ClassVar[str] = ""
-    """The schema whose tables keep their plain names among those of all schemas. "": a database has no schemas."""
+    """The schema whose tables keep their plain names when all schemas are read. "": a database has no schemas."""
     enforces_foreign_keys: ClassVar[bool] = True
     """Whether a connection checks foreign keys without `enforce_constraints`."""
     sequence_privileges: ClassVar[str] = ""
@@ -498,7 +498,7 @@ class Database(abc.ABC):
         return split_name(name, self.default_schema) if schema == ALL_SCHEMAS else (schema, name)
 
     def qualify_table(self, schema: str, name: str) -> str:
-        """Return the name of a table among those of all schemas."""
+        """Return the name of a table among the tables of all schemas."""
         return qualify_name(schema, name, self.default_schema)
 
     def quote_table(self, schema: str | None, name: str) -> str:
@@ -761,7 +761,7 @@ class DatabaseCatalog(DatabaseRole[D_co]):
         return False
 
     async def describe_tables(self, schema: str | None, names: Sequence[str]) -> Mapping[str, TableSchema]:
-        """Describe those of the tables and views that exist. A dialect may need far fewer statements than tables."""
+        """Describe each of the tables and views that exists. A dialect may need far fewer statements than tables."""
         return {name: table for name in names if (table := await self.describe_table(schema, name)) is not None}
 
     async def find_plain_tables(self, schema: str | None, names: Sequence[str], *, incoming: bool) -> set[str]:  # noqa: ARG002 -- for others

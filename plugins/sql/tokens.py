@@ -39,7 +39,7 @@ class NotUnderstood(Exception):
 class Token(NamedTuple):
     """One token of a statement, or a group in parentheses.
 
-    `value`: without quotes and escapes. `start`, `end`: its place in the SQL. `items`: those of a group.
+    `value`: without quotes and escapes. `start`, `end`: its place in the SQL. `items`: the tokens in a group.
     """
 
     kind: TokenKind

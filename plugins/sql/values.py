@@ -58,7 +58,10 @@ def encode_float(value: float) -> float | str:
 
 
 def serialize_values(column: Column, values: Sequence[Any], classes: set[type]) -> Sequence[Any]:
-    """Return the values as text, numbers and booleans. `classes`: those of the values. Bytes and decimals stay."""
+    """Return the values as text, numbers and booleans.
+
+    `classes`: the Python classes of the values. Bytes and decimals stay.
+    """
     if column.kind == "json":
         return [None if value is None else str(convert_value(value, JSON)) for value in values]
     if classes <= _PLAIN_CLASSES:

@@ -292,7 +292,7 @@ class DestinationTable:
             self._db.execute(self.table.delete().where(*self.own_rows))
 
     def clear_unique_columns(self, names: Collection[str]) -> None:
-        """Set those of the columns to NULL that take it and have a unique index. All rows must then be written again.
+        """Set each of the columns to NULL that takes it and has a unique index. All rows must then be written again.
 
         A column that a foreign key refers to stays, because ON UPDATE CASCADE would pass the NULL on.
         """

@@ -318,7 +318,7 @@ class Sqlite(Database):
 
 class SqliteCatalog(DatabaseCatalog[Sqlite]):
     async def list_tables(self, schema: str | None) -> dict[str, int | None]:
-        """Leave out the internal tables of virtual tables, and those of `list_unreadable_tables`."""
+        """Leave out the internal tables of virtual tables, and the tables in `list_unreadable_tables`."""
         rows = await self._db.fetch_rows("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name")
         hidden = {name for table in await self._list_virtual_tables() for name in table.iter_shadow_tables()}
         hidden.update(map(str.lower, await self.list_unreadable_tables(schema)))

@@ -58,7 +58,7 @@ _INHERITED_VARIABLES = ("PATH", "HOME", "LANG", "TZ", "TMPDIR")
 
 
 class _Profile:
-    """The cookies and storage of one session. Its cookies are kept in step with those of the client."""
+    """The cookies and storage of one session. Its cookies are kept in step with the client's cookies."""
 
     def __init__(self, context: "BrowserContext") -> None:
         self.context = context

@@ -1,4 +1,4 @@
-"""Turns the items of pages into records, each once, and compares them with those of the last published crawl.
+"""Turns the items of pages into records, each once, and compares them with the items of the last published crawl.
 
 The state of every item is part of the frontier. So a position says exactly which items are stored, even in the middle
 of a list page, and a crawl that continues there skips them.

@@ -43,7 +43,7 @@ HeadMap = Mapping[Writer, int]
 
 
 class MissingCopies(msgspec.Struct, frozen=True):
-    """Counts the slots that have data but too few copies, among those of which this node is the first live replica.
+    """Counts the slots that have data but too few copies, if this node is their first live replica.
 
     Attributes:
         slots: The number of such slots.

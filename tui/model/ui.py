@@ -29,7 +29,7 @@ class TaskBatchRef(NamedTuple):
 
 
 class Link(NamedTuple):
-    """The place that Enter opens. The fields are those of `UiState`."""
+    """The place that Enter opens. `UiState` describes the fields."""
 
     screen: Screen = "cluster"
     ref: str = ""

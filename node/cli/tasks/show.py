@@ -493,7 +493,7 @@ def _describe_task(task: Task, names: NodeNames) -> dict[str, Any]:
 
     if run is not None:
         head |= {name if name == "run" else f"run {name}": value for name, value in build_run_row(run).items()}
-        del head["run warnings"]  # they are among those of the task
+        del head["run warnings"]  # they are among the warnings of the task
         head["written in 24 h"] = None if run.sink_bytes_per_day is None else format_size(run.sink_bytes_per_day)
         head["waiting"] = run.sink_wait
 

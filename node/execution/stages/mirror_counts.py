@@ -187,7 +187,7 @@ class MirrorCounts:
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
-        """Return those of the named tables whose copies somebody else has emptied or dropped.
+        """Return the named tables whose copies somebody else has emptied or dropped.
 
         For the other copies that it counts, it updates `min_rows` and `writes` in their `TableState`.
         """

@@ -27,7 +27,7 @@ STABLE_PERIOD = 600.0
 class HostNetwork:
     """The network addresses of this host.
 
-    `addresses`: those of this host, without loopback. `outward`: the result of `find_outward_address`.
+    `addresses`: the IP addresses of this host, without loopback. `outward`: the result of `find_outward_address`.
     """
 
     addresses: Sequence[str]

@@ -135,7 +135,10 @@ class AddressCheck:
         self.warning: str | None = None
 
     def update_warning(self, addresses: Sequence[str] | None = None) -> None:
-        """Update `warning`. Call this every few seconds. `addresses`: those of this host; None: look them up."""
+        """Update `warning`.
+
+        Call this every few seconds. `addresses`: the IP addresses of this host; None: look them up.
+        """
         if not self._watched:
             return
         host_addresses = list_local_addresses(socket.AF_INET, socket.AF_INET6) if addresses is None else addresses

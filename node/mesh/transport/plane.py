@@ -296,7 +296,7 @@ class ZmqPlane:
         self._on_message(sender, frame.bytes)
 
     def _disconnect_revoked_nodes(self, ids: frozenset[NodeId]) -> None:
-        """End the connections, in both directions, with those of `ids` that are no longer on the roster."""
+        """End the connections, in both directions, with the nodes in `ids` that are no longer on the roster."""
         for node in ids:
             if node not in self._roster.keys:
                 self.disconnect(node)

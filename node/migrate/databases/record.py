@@ -26,7 +26,10 @@ Verdict = Literal["safe to switch", "rows equal", "not safe to switch", "ready",
 
 
 class ComparedTable(msgspec.Struct):
-    """A table that was compared with its source. `rows`: those of the source when all of them were last compared."""
+    """A table that was compared with its source.
+
+    `rows`: the number of rows in the source when all of them were last compared.
+    """
 
     name: str
     rows: int

@@ -10,7 +10,7 @@ from plugins.sql.database import Database, Row
 
 
 async def read_catalog(db: Database) -> list[CatalogEntry]:
-    """Read the objects of PostgreSQL or MySQL, without ours and those of extensions.
+    """Read the objects of PostgreSQL or MySQL, without our own and without the objects of extensions.
 
     A table or view is an entry without a `name`. What a partition has from its parent is not listed.
     """

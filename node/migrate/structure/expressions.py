@@ -59,7 +59,7 @@ def classify_type(column_type: Type) -> str:
 class ExpressionTranslator:
     """Translates the expressions of one table for PostgreSQL.
 
-    `columns`: those of the table, by their names in lower case. `sequences`: the sink's quoted ones, by name.
+    `columns`: the columns of the table, by their names in lower case. `sequences`: the sink's quoted ones, by name.
     """
 
     def __init__(self, columns: Mapping[str, Term], sequences: Mapping[str, str], *, is_mysql: bool) -> None:

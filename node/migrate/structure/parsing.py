@@ -34,7 +34,7 @@ class ExpressionTokens(NamedTuple):
 class ParsedField:
     """A column. `is_counter`: it has AUTO_INCREMENT. `collation`: SQLite's, in upper case.
 
-    `arguments`: those of its type in MySQL, such as the members of an ENUM.
+    `arguments`: the arguments of its type in MySQL, such as the members of an ENUM.
     """
 
     name: str

@@ -30,7 +30,7 @@ _SSL_MODES = {"off": "disable", "auto": "prefer", "on": "require", "verify": "ve
 async def dump_objects(source: Postgresql, excluded: Sequence[str], unreadable: Sequence[str]) -> list[DumpEntry]:
     """Return the objects without their owners, privileges and tablespaces.
 
-    `excluded`: quoted names of tables. `unreadable`: those of the sequences whose values the user may not read.
+    `excluded`: quoted names of tables. `unreadable`: quoted names of the sequences whose values the user may not read.
     Raises Permanent (code "pg_dump") if the program is missing, is too old, or fails.
     """
     [[version, conforms]] = await source.fetch_rows(

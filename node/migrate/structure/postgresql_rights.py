@@ -91,7 +91,7 @@ def _format_checked_revocation(right: _Right) -> str:
 
 
 async def find_changed_owners(source: Database, sink: Database, entries: Sequence[DumpEntry]) -> list[Finding]:
-    """Report those of the entries that would run with other rights than in the source."""
+    """Report the entries that would run with other rights than in the source."""
     [[user, *powers]] = await fetch_qualified_rows(sink, _SINK_USER)
     by_id = {entry.id: entry for entry in entries}
     findings = {}

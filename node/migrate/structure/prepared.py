@@ -236,7 +236,7 @@ def _name_in_source(pair: TablePair | None, columns: Collection[str]) -> list[st
 
 
 async def _pair_sequences(source: Database, sink: Database, plan: StructurePlan) -> None:
-    """Pair the sink's counters and the sequences of its columns with those of the source."""
+    """Pair the sink's counters and the sequences of its columns with their counterparts in the source."""
     counted = await read_table_counters(sink) if isinstance(sink, Mysql) else {}
     for pair in plan.tables:
         if pair.sink in counted:

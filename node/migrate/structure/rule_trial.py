@@ -32,7 +32,7 @@ class Rule(NamedTuple):
 
 
 class RuleTrial:
-    """The trial of the rules of one table. `columns`: those of the sink. `findings`: the result."""
+    """The trial of the rules of one table. `columns`: the columns of the sink. `findings`: the result."""
 
     def __init__(self, sink: Database, pair: TablePair, columns: Mapping[str, Column]) -> None:
         self._sink = sink
@@ -116,7 +116,7 @@ class RuleTrial:
 
 
 async def read_rules(db: Database, tables: Sequence[str]) -> list[list[Rule]]:
-    """Return the rules of each table. Only those of PostgreSQL are read."""
+    """Return the rules of each table. They are read only in PostgreSQL."""
     rules: list[list[Rule]] = [[] for _ in tables]
     if isinstance(db, Postgresql):
         for place, *rule in await db.fetch_rows(_RULES, [quote_table(db, table) for table in tables]):

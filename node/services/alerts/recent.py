@@ -92,7 +92,7 @@ class RecentOutcomes:
         return recent
 
     async def find_tolerated_tenants(self, tenants: set[str]) -> set[str]:
-        """Return those of the tenants whose failures are rare. A silent node's last answer counts."""
+        """Return the tenants whose failures are rare. A silent node's last answer counts."""
         call = ReadRecentTasks(sorted(tenants))
         core = self._host.core
         answers = await self._host.rpc.call_all(core.ownership.get_live_nodes() - {core.me}, call)

@@ -20,7 +20,7 @@ from node.core.counts import MIN_TASKS_FOR_SHARE
 class _Check(NamedTuple):
     """One check of the verdict on the data.
 
-    `rules`: those of the problems that it counts. `singular`, `plural`: what it says of the tasks.
+    `rules`: the rules of the problems that it counts. `singular`, `plural`: what it says of the tasks.
     """
 
     title: str

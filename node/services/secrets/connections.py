@@ -95,7 +95,7 @@ class ConnectionRoutes:
     async def list_connections(
         self,
         caller: Caller,
-        tenant: Annotated[Name | None, Param("Only those of this tenant.")] = None,
+        tenant: Annotated[Name | None, Param("Only the connections of this tenant.")] = None,
         *,
         tasks: Annotated[bool, Param("Also name the unfinished and scheduled tasks that use each.")] = False,
     ) -> list[ConnectionInfo]:

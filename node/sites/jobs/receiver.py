@@ -105,7 +105,7 @@ async def receive_deliveries(run: JobRun) -> JobReport:
 
 
 class DeliveryReceiver:
-    """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
+    """One session of a site. `plugins`: the plugins of the main mesh's task, with `Job.site`."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
         info = plugins.info

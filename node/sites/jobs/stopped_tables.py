@@ -27,7 +27,8 @@ MAX_REASONS = 5
 class TableGate:
     """Decides which batches of a site reach the sink.
 
-    `stored`: the stopped tables of the head. `faults`: those of `Begin`. `is_accepted`: whether a table may arrive.
+    `stored`: the stopped tables of the head. `faults`: the faults in `Begin`. `is_accepted`: whether a table may
+    arrive.
     """
 
     def __init__(

@@ -16,7 +16,7 @@ NEARLY_FULL = 0.8
 def find_problems(site: Site, reports: dict[str, TaskReport], clones: Collection[str] = ()) -> list[SiteProblem]:
     """List the problems of a site, the most serious first.
 
-    `reports`: by the id of the task. `clones`: those of its warnings that are about a clone.
+    `reports`: by the id of the task. `clones`: the site's warnings that are about a clone.
     """
     if site.state == "revoked":
         return []

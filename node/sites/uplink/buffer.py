@@ -109,8 +109,8 @@ class Log(msgspec.Struct, kw_only=True):
     `refreshes`: the full refreshes that the user had asked for when this generation began.
     `is_reload_due`, `is_reload`: the next generation of the site's task, or the current one, is a reload.
     `seen_reloads`: those that the user had asked for. `gap_generation`: see `ReportLogGap`.
-    `mask_keys`: those of the rows that the sink has once the log is delivered. `staged_keys`: those of `run`, if it
-    replaces these rows when it is published.
+    `mask_keys`: the mask keys of the rows that the sink has once the log is delivered. `staged_keys`: the mask keys of
+    `run`, if it replaces these rows when it is published.
 
     Delivery. `head`, `sequence`, `published`, `delivered`: the id and the number of the last commit that the sink has
     confirmed, the last run that it has published, and the run of that commit. `sink_generation`: the newest that it has

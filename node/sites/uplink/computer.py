@@ -19,7 +19,8 @@ MARK_FILE = "upstream.mark"
 class ComputerMarks(msgspec.Struct, frozen=True):
     """What identifies the computer and the data directory of a site.
 
-    `path`: of the data directory. `addresses`: those of the network cards, which a cloned machine gets anew.
+    `path`: of the data directory. `addresses`: the MAC addresses of the network cards, which a cloned machine gets
+    anew.
     `inode`: of `MARK_FILE`. `volume`: the folder that is mounted as the data directory, or as its parent.
     """
 

@@ -51,7 +51,7 @@ class SiteState(msgspec.Struct, kw_only=True):
     - `tasks`: by their ids in the main mesh.
     - `removed`: tasks whose replication slots may still exist, by their local ids.
     - `orphans`: the `assignments` that the main mesh no longer lists, but that are kept, each with the reason.
-    - `computer`, `is_copy`, `is_restored`: see `SyncRequest`. `marks`: those of that computer.
+    - `computer`, `is_copy`, `is_restored`: see `SyncRequest`. `marks`: the marks that identify that computer.
     - `is_running`: it has not stopped yet.
     """
 

@@ -4,11 +4,11 @@ Source. `csv_dialect` has the options and recognises what they leave open, and `
 quote character is cut into shards at line ends, without parsing it.
 
 Sink. UTF-8, LF, a header in each part. The columns come from the option `columns`, else from the task, else from the
-shard's first batch: those of the runs that it adds to, those of its schema, and then the others in order of appearance.
-They are fixed for the whole shard: a missing field is null, and a record with any other field is refused. Only in one
-result of many targets does a later field become a column, which begins a new part. Publishing gives all files of a run
-the columns of all its parts. Null is written as the text of the option `null`. Booleans, lists and objects are written
-as JSON. A decimal has the scale of its column, and no exponent.
+shard's first batch: the columns of the runs that it adds to, the columns of its schema, and then the others in order of
+appearance. They are fixed for the whole shard: a missing field is null, and a record with any other field is refused.
+Only in one result of many targets does a later field become a column, which begins a new part. Publishing gives all
+files of a run the columns of all its parts. Null is written as the text of the option `null`. Booleans, lists and
+objects are written as JSON. A decimal has the scale of its column, and no exponent.
 """
 
 import contextlib

@@ -55,7 +55,10 @@ def parse_records(
 
 
 def _has_all_members(table: pa.Table, values: list[Any], block: bytes) -> bool:
-    """Count colons as `has_all_members` does, but without encoding the rows. `values`: those of all rows, in order."""
+    """Count colons as `has_all_members` does, but without encoding the rows.
+
+    `values`: the values of all rows, in order.
+    """
     kept = len(table) * sum(1 + name.count(":") for name in table.column_names)
     for index, column in enumerate(table.columns):
         if column.type in (pa.string(), to_arrow_type(types.JSON)):

@@ -60,7 +60,7 @@ class Repetition(NamedTuple):
 
 
 class RecordSamples:
-    """The samples that earlier runs have saved in `seen_files`, and those of the files that this run reads."""
+    """The samples that earlier runs have saved in `seen_files`, and the samples of the files that this run reads."""
 
     def __init__(
         self,

@@ -126,7 +126,7 @@ class RunPublisher:
     ) -> None:
         """Merge the parts of a run that was just added, and tidy up.
 
-        `columns`: those of its commits. `before`: the result without the run.
+        `columns`: the columns of its commits. `before`: the result without the run.
         """
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
         self.report_columns(columns, run.columns)
@@ -233,7 +233,7 @@ class RunPublisher:
         elif not summary.complete and run.shards.keys() >= set(summary.shards):  # a repeated partial publish
             return None
 
-        # `compacted` is the newest run whose files were merged with those of earlier runs.
+        # `compacted` is the newest run whose files were merged with the files of earlier runs.
         if summary.replaces and log.compacted and run.rank < rank_run(*log.compacted):
             raise build_published_error(summary.run)  # files hold records from both before and after it
         return run

@@ -145,7 +145,7 @@ class FileSinkOptions(PluginOptions, kw_only=True):
     compact: Annotated[
         bool,
         about(
-            "Merge the small files of earlier runs with those of each new run. A program that loads every new file "
+            "Merge the small files of earlier runs with the files of each new run. A program that loads every new file "
             "then gets their rows again.",
             True,
         ),

@@ -160,7 +160,7 @@ def _is_number(code: Code) -> bool:
 
 
 def _iter_fields(document: Any, path: Keys = ()) -> Iterator[tuple[Keys, Any]]:
-    """Yield the fields at the top of a response, with those of its header in place of the header itself."""
+    """Yield the fields at the top of a response, with the fields of its header in place of the header itself."""
     if not isinstance(document, Mapping):
         return
     for key, value in document.items():

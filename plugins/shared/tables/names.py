@@ -26,7 +26,7 @@ _QUALIFIED = re.compile(r'(?:"(?P<quoted>(?:[^"]|"")+)"|(?P<plain>[^."][^.]*))\.
 
 
 def qualify_name(schema: str, table: str, default_schema: str) -> str:
-    """Return the name of a table among those of all schemas."""
+    """Return the name of a table among the tables of all schemas."""
     if schema == default_schema and "." not in table:
         return table
     if "." in schema or schema.startswith('"'):

@@ -60,8 +60,8 @@ class SqlChangesOptions(SqlOptions):
     schema: Annotated[
         str | None,
         about(
-            "The schema of the tables (in MySQL, a database). By default all tables of the database in `url`; those of "
-            "other schemas than `public` have names such as `sales.notes`.",
+            "The schema of the tables (in MySQL, a database). By default all tables of the database in `url`; "
+            "the tables of other schemas than `public` have names such as `sales.notes`.",
             "public",
         ),
     ] = None

@@ -116,7 +116,10 @@ class WriteKind(enum.Enum):
 
 
 def choose_write_kind(commit: RunCommit, state: StoredState, columns: Collection[str], rows: int) -> WriteKind | None:
-    """Decide what a group does with a run, or return None to decline it. `columns`, `rows`: those of its table now."""
+    """Decide what a group does with a run, or return None to decline it.
+
+    `columns`, `rows`: the present columns and number of rows of its table.
+    """
     run = commit.run
     _, name = _get_state_key(commit)
     publication = decide_publication(run, state.published)

@@ -633,7 +633,7 @@ class Mirror(SinkPart):
         return [column.name for field, column in columns.items() if field in own and field not in loaded]
 
     async def _drop_staging_tables(self) -> None:
-        """Drop the staging tables of the swapped tables, and those of loads that were given up."""
+        """Drop the staging tables of the swapped tables, and of loads that were given up."""
         current = self._begun | dict.fromkeys(self._swaps, "")
         self._begun = {}
         for name, load in current.items():

@@ -350,7 +350,7 @@ class RowMover:
 async def select_unique_columns(
     schemas: SchemaManager, name: str, table: TableSchema | None, columns: Collection[str]
 ) -> list[str]:
-    """Return those of the columns that can be updated, and that may have a unique index.
+    """Return the given columns that can be updated, and that may have a unique index.
 
     The columns of a partial index or of an expression are unknown, so all count then.
     """

@@ -126,7 +126,7 @@ class OwnRows(TableCopy):
         await writer.create_empty_table(self.name, Schema(tuple(column.field for column in key)))
 
     async def _delete_own_rows(self, key: Sequence[Column], selected: SqlCondition) -> int:
-        """Delete or mark those of the selected rows that are the task's, and count them. Needs a transaction."""
+        """Delete or mark the selected rows that belong to the task, and count them. Needs a transaction."""
         db = self.db
         tracked = f"FROM {self.schemas.quote_table(self._key_table)} WHERE {selected.text}"
         # The lock keeps another task from overwriting a row between the check and the delete.

@@ -54,7 +54,7 @@ class RunRow(NamedTuple):
 
 
 def describe_run(commit: RunCommit, columns: Collection[str]) -> TableRun:
-    """`columns`: those of its table."""
+    """Describe the run of a commit. `columns`: the names of the columns that its table has."""
 
     def is_decisive(field: Field) -> bool:
         if not field.inferred or field.native or field.null_texts or field.name in commit.shard.key:

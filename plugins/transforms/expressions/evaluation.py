@@ -286,7 +286,7 @@ class Evaluator:
         return self._queries[signature]
 
     def _iter_guesses(self, signature: Signature) -> Iterator[Signature]:
-        """Yield the signature with types for its nulls: those of other rows, one for all, and one for each."""
+        """Yield the signature with types for its nulls: the types of other rows, one for all, and one for each."""
         nulls = [index for index, kind in enumerate(signature) if kind == types.NULL]
         for other in self._queries.values():
             if not isinstance(other, str):
@@ -379,7 +379,7 @@ class Evaluator:
         ]
 
     def _run_shared_query(self, cursor: duckdb.DuckDBPyConnection, query: _Query, table: pa.Table) -> pa.Table | None:
-        """Evaluate a small batch together with those of other jobs. None: it needs a query of its own."""
+        """Evaluate a small batch together with the batches of other jobs. None: it needs a query of its own."""
         if self._shared is None or not query.shared_items or not is_small(table):
             return None
 

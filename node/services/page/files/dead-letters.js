@@ -1,4 +1,4 @@
-// Dead letters in groups by cause: those of one task, and those of all tasks.
+// Dead letters in groups by cause, for one task and for all tasks.
 
 import { button } from './act.js';
 import { get, taskPath } from './api.js';

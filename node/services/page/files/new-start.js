@@ -149,7 +149,7 @@ function drawCursorChoice(draft, choose) {
 }
 
 /**
- * Draw the choice of `cursor` and `key` for a source without tables. `modes`: those of the sink.
+ * Draw the choice of `cursor` and `key` for a source without tables. `modes`: the write modes of the sink.
  * `choose` takes one of the two names, and returns the function that gets its new value.
  */
 export function drawColumnCursor({ cursor, key }, known, modes, choose) {

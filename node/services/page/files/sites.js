@@ -1,4 +1,4 @@
-// Sites: all of them, one of them, and those of a task. What a site reports is only ever shown as text.
+// Sites: all of them, one of them, and the sites of a task. What a site reports is only ever shown as text.
 
 import { button, confirmed, openDialog, say } from './act.js';
 import { ask, get, post, remove, taskPath } from './api.js';

@@ -473,7 +473,7 @@ class TaskLosses:
         return [Loss(effect=f"{self._name} would {WINDOW_EFFECT}", tables=self._name_tables(windowed, self._spec))]
 
     def _list_affected_streams(self, patterns: Sequence[str], after: TaskSpec) -> list[StreamDetail]:
-        """List the streams to judge: those of the task, or stand-ins if only its sites or targets know them."""
+        """List the streams to judge: the task's own streams, or stand-ins if only its sites or targets know them."""
         has_rules_for_targets = self._spec.has_target_scopes and self._spec.streams | after.streams
         if self._spec.sites is not None or has_rules_for_targets:
             return self._list_scope_streams(patterns or ["*"])

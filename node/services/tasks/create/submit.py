@@ -122,8 +122,8 @@ class ConfirmStored(Call[bool], name="stored"):
 class Submitted(msgspec.Struct, kw_only=True):
     """The result of a submit.
 
-    `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
-    or of `sinks`. `key`: the key for resending the request. `warnings`: about local paths and a paused batch.
+    `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: the tasks of a single
+    spec, or of `sinks`. `key`: the key for resending the request. `warnings`: about local paths and a paused batch.
     `batch`, `deleted`: as in `StoredTasks`. If all tasks were deleted, the submit is refused instead.
     """
 

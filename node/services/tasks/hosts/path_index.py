@@ -25,7 +25,7 @@ from state.ledger import Ledger
 from state.storage.archive_index import RowSearch
 
 MAX_INDEXED_TASKS = 64
-"""Of unnamed tasks that are submitted together, only the paths of this many are compared with those of others."""
+"""Of unnamed tasks that are submitted together, only this many have their paths compared with other tasks."""
 RESERVATION_TIME = 10.0
 """Seconds for which a path is reserved for a task that is not stored yet."""
 REFRESH_INTERVAL = 10.0

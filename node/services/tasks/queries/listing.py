@@ -92,7 +92,7 @@ class FailedTasks(msgspec.Struct):
 
     `errors`: the first and the last of their errors by alphabet. `latest`: (time, id, name) of those that failed last.
     `has_older`: the node has not looked at its oldest failures. `latest_error`: the error of the task that failed last.
-    `labels`: those of the last few tasks without a name, by id.
+    `labels`: the labels of the last few tasks without a name, by id.
     """
 
     cause: str

@@ -113,7 +113,7 @@ class DependentTasks:
 
 
 def _list_working_nodes(core: Core) -> frozenset[NodeId]:
-    """List the live nodes, and those of unreachable regions, which may only be cut off."""
+    """List the live nodes, and the nodes of unreachable regions, which may only be cut off."""
     ownership = core.ownership
     dead = (member for member in ownership.members.values() if member.state is MemberState.DEAD)
     cut_off = {member.id for member in dead if member.meta.region in ownership.regions.unreachable}
