@@ -48,8 +48,15 @@ def is_large_mesh(cluster: Cluster) -> bool:
 
 def list_regions(cluster: Cluster) -> list[Region]:
     """List the regions, beginning with that of the answering node."""
+    regions = {region.name: region for region in cluster.regions}
+    # The mesh does not describe a region whose nodes have all left, but it still lists these nodes.
+    for name in {node.region for node in cluster.nodes} - regions.keys():
+        nodes = [node for node in cluster.nodes if node.region == name]
+        live = sum(node.state == "alive" for node in nodes)
+        regions[name] = Region(name=name, state="reachable", nodes=len(nodes), live_nodes=live)
+
     own = find_own_region(cluster)
-    return sorted(cluster.regions, key=lambda region: (region.name != own, region.name))
+    return sorted(regions.values(), key=lambda region: (region.name != own, region.name))
 
 
 def find_own_region(cluster: Cluster) -> str:

@@ -131,7 +131,7 @@ class ConnectionRoutes:
         role="admin",
         scope="tenant",
         body=ConnectionSpec,
-        problems=(409, 422, 503),
+        problems=(422, 503),
         destroys=True,
     )
     async def add_connection(

@@ -16,7 +16,6 @@ from collect_node._plugin.remedies import Rerun
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
 from collect_node.schema.copy import CopyFailure, CopyResult
-from node.core.protocol.jobs import FailedReport, JobKey
 from node.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
 from sharding.ownership import NO_TOKEN
@@ -91,7 +90,6 @@ def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
         ShardProgress: {"token": NO_TOKEN, "state": "pending", "error": text},
         EndedShard: {"key": "0", "token": NO_TOKEN, "state": "failed", "error": text},
         StreamPlan: {"name": "a", "error": text},
-        FailedReport: {"key": JobKey("t", "r", "plan"), "token": NO_TOKEN, "error": text},
         TableState: {"status": "stopped", "reason": text},
     }
     for form, fields in old_forms.items():

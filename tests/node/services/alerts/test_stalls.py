@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.faults import Fault
 from node.calls import find_handlers
 from node.core.protocol.jobs import JobCounts
 from node.services.alerts import stalls
@@ -123,8 +124,9 @@ async def test_a_very_low_rate_limit_is_no_stall(watch: StallScanner) -> None:
 
 async def test_the_outage_of_a_stream_is_reported_until_an_attempt_lasts(watch: StallScanner) -> None:
     (task,) = watch.harness.submit(make_spec(**STREAM))
+    fault = Fault(code="unreachable", side="sink", plugin="sql")
     watch.harness.end_job(
-        watch.harness.only_job("solo"), "failed", error="sink sql: down", code="unreachable", position=5
+        watch.harness.only_job("solo"), "failed", error="sink sql: down", code="unreachable", position=5, fault=fault
     )
     assert await watch.scan_after_a_minute() == {task: "sink sql: down"}
     watch.harness.end_job(watch.harness.only_job("solo"), "progress", position=5)

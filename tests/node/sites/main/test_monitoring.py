@@ -28,7 +28,9 @@ async def test_each_problem_raises_an_alert_that_resolves(node: RunningNode) -> 
         task, site = await client.submit_task(build_task("sales", {})), await join_site(client, "berlin")
         await site.wait_for_assignment("sales")
         backlog = Backlog(blocked=True, error="run `collect run sales --site SITE`", notice="it was restored")
-        bad = TaskReport(task=task.id, state="refused", error="no", warnings=[RISK], dead_letters=2, backlog=backlog)
+        bad = TaskReport(
+            task=task.id, state="refused", error="no", warnings=[RISK], log_risk=RISK, dead_letters=2, backlog=backlog
+        )
         await site.sync(SiteReport(at=time.time(), buffer_full_at=time.time(), tasks=[bad]))
         wanted = {
             "site_buffer": RISK,
