@@ -394,7 +394,17 @@ class LiveRun:
         return next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), "")
 
     def find_fault(self) -> Fault | None:
-        """Return the `Fault` of the run's error, from `step`, a failed shard or a stream's plan; or None."""
+        """Return the `Fault` of the run's error, from `step`, a failed shard, a stream's plan or a target; or None."""
         plans = self.stream_runs.plans.values() if self.stream_runs else ()
         faults = [job.fault for job in (self.step, *self.list_failed_shards())] + [plan.fault for plan in plans]
-        return next(filter(None, faults), None)
+        return next(filter(None, faults), None) or self._find_target_fault()
+
+    def _find_target_fault(self) -> Fault | None:
+        """Return the cause and the remedies of the first failed target that the run was asked for, if it has any."""
+        chosen = self.request.targets
+        parts = [shard.totals.targets for shard in self.shards.values() if shard.totals.targets]
+        faults = {target: fault for part in parts for target, _, fault in part.errors if not chosen or target in chosen}
+        first = faults[min(faults)] if faults else None
+        if first is None or not (first.cause or first.remedies):
+            return None
+        return Fault(cause=first.cause, remedies=first.remedies)
