@@ -237,15 +237,6 @@ class CommitsGroups(Capability):
         return [None] * len(sinks)
 
 
-class AcceptsStructs(Capability):
-    """A source may skip building a dict for each record."""
-
-    @property
-    @abstractmethod
-    def accepts_structs(self) -> bool:
-        """Whether the sink only encodes records with msgspec, so that they may be structs instead of dicts."""
-
-
 class AcceptsEncodedRows(Capability):
     """A source of the same system may skip decoding its rows."""
 
@@ -571,7 +562,7 @@ class TransformsManyRuns(Capability):
 
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
-    RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
+    RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
     ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites,

@@ -448,8 +448,6 @@ class CollectContext(msgspec.Struct, frozen=True, kw_only=True):
     token: Token = (0, "", 0)
     batch_records: int = 2000
     batch_bytes: int = 1 << 20
-    accepts_structs: bool = False
-    """Internal. The records are only encoded, so each may be a `msgspec.Struct` instead of a dict."""
     accepts_columns: bool = False
     accepts_encoding: str = ""
     """Internal. Nothing transforms the records, and all sinks take `EncodedRows` with this encoding."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node._plugin.data import Columns
+from collect_node._plugin.data import Columns, Record
 from collect_node._plugin.exact_json import JsonText, from_json
 from collect_node._plugin.types import NESTED_KINDS, NULL, Field, Type
 
@@ -122,7 +122,7 @@ def parses_json_text(own: Type, target: Type) -> bool:
 
 
 def report_duplicate_keys(
-    records: Sequence[object], fields: Iterable[Field], count_changed: Callable[[str, str, int], None]
+    records: Sequence[Record], fields: Iterable[Field], count_changed: Callable[[str, str, int], None]
 ) -> None:
     """Count the values that these fields lose when their `JsonText` is parsed. Call it before they are."""
     for field in fields:
@@ -133,7 +133,7 @@ def report_duplicate_keys(
             is_present = field.name in records.table.column_names
             count = count_arrow_duplicate_keys(records.table[field.name]) if is_present else 0
         else:
-            values = [record.get(field.name) for record in records if isinstance(record, dict)]
+            values = [record.get(field.name) for record in records]
             if field.type.kind == "json":  # do not search the documents that are parsed already
                 values = [value for value in values if isinstance(value, JsonText)]
             count = count_duplicate_keys(iter_json_texts(values))

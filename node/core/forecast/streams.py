@@ -39,8 +39,6 @@ def update_profile(known: StreamProfile | None, records: Sequence[Any], others: 
 
 
 def _infer_field_types(record: Any) -> dict[str, int] | None:
-    if isinstance(record, msgspec.Struct):
-        record = dict(zip(record.__struct_encode_fields__, msgspec.structs.astuple(record), strict=True))
     if not isinstance(record, dict) or len(record) > MAX_FIELDS:
         return None
     return {name: TYPE_BITS.get(type(value), 0) for name, value in record.items() if is_storable_name(name)}

@@ -600,8 +600,8 @@ class JobPlugins:
             all_sinks_upsert=all(upserts),
         )
 
-    def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
-        """Build the argument of `Source.collect`. Set `structs` if all sinks accept msgspec structs as records."""
+    def build_collect_context(self, source: type[Source], resume: Position) -> CollectContext:
+        """Build the argument of `Source.collect`."""
         # The JSON forms of a source with columns can be converted by its schema. Documents have no such schema.
         runs_code = self.info.runs_code
         typed = self.info.has_typed_sinks or (runs_code and not source.columnar)
@@ -612,11 +612,6 @@ class JobPlugins:
             steps = self.info.bind_transforms()
             request = msgspec.structs.replace(request, schema=protect_verbatim_fields(request.schema, steps))
 
-        accepts_structs = (
-            structs
-            and not (self.info.spec.transform or self.info.captures_changes or self.binder.is_needed)
-            and self.info.job.since is None
-        )
         return CollectContext(
             request=request,
             shard=self.info.job.plan or _SINGLE_SHARD,
@@ -624,7 +619,6 @@ class JobPlugins:
             token=self.info.job.token,
             batch_records=records,
             batch_bytes=size,
-            accepts_structs=accepts_structs,
             accepts_columns=typed,
             changes=self._build_change_context() if self.info.captures_changes else _NO_CHANGES,
         )

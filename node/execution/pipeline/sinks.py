@@ -38,7 +38,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
-from plugins.capabilities import AcceptsEncodedRows, AcceptsStructs, BuffersRecords, require_capability
+from plugins.capabilities import AcceptsEncodedRows, BuffersRecords, require_capability
 from plugins.shared.records.json_batches import to_json_batch
 
 
@@ -359,14 +359,6 @@ class ShardSinks:
     def needs_commit(self) -> bool:
         """Whether any active sink cannot hold more records without a commit."""
         return any(sink.active and sink.plugin.needs_commit for sink in self._sinks)
-
-    @property
-    def accepts_structs(self) -> bool:
-        """Whether all sinks take structs in place of dicts."""
-        return all(
-            isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs and not sink.versions
-            for sink in self._sinks
-        )
 
     @property
     def accepted_encoding(self) -> str:

@@ -45,7 +45,7 @@ class ShardSource:
         self.position = resume
         self._at_first_batch = True
         self.plugin = await self._create()
-        context = self._plugins.build_collect_context(type(self.plugin), resume, structs=sinks.accepts_structs)
+        context = self._plugins.build_collect_context(type(self.plugin), resume)
         encoding = "" if self._plugins.info.spec.transform else sinks.accepted_encoding
         return replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
 

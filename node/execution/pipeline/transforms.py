@@ -29,7 +29,7 @@ def check_batch_type(batch: object) -> None:
         raise Permanent(f"faulty plugin: it gives a {type(batch).__name__}; it must give a Batch", code="plugin")
     is_opaque = type(batch.records) is not list and isinstance(batch.records, Columns | EncodedRows)
     record = {} if is_opaque else next(iter(batch.records), {})
-    if not isinstance(record, dict | msgspec.Struct):
+    if not isinstance(record, dict):
         raise Permanent(f"faulty plugin: a row is a {type(record).__name__}; it must be a dict", code="plugin")
 
 

@@ -1,10 +1,7 @@
 """The stage that keeps an error page or an error message from replacing rows; see `checks.empty_input`."""
 
 import re
-from collections.abc import Sequence
-from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.remedies import SetOption
@@ -47,7 +44,7 @@ def reject_error_document(info: JobInfo, batch: Batch, *, is_first: bool) -> Bat
     Such a record is dropped instead if it has no value, as `{}`. `is_first` says that the shard has not read any
     records before this row batch.
     """
-    (first,) = _list_records(batch, 1)
+    (first,) = list_first_records(batch.records, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be
     # data.
@@ -62,7 +59,7 @@ def reject_error_document(info: JobInfo, batch: Batch, *, is_first: bool) -> Bat
         return replace(batch, records=[], rejected=[*batch.rejected, Rejected(first, reason, "error-document")])
 
     reason = "the input is a web page or another document, not a table"
-    records = _list_records(batch, len(batch.records))
+    records = list_first_records(batch.records, len(batch.records))
     # A document that was read as CSV has its first line as the name of a column, and its other lines in that column.
     rejected = [Rejected(record, reason, "error-document") for record in records if record.get(column) is not None]
     kept = [record for record in records if record.get(column) is None and any(record.values())]
@@ -75,8 +72,3 @@ def _is_message(info: JobInfo, record: Record) -> bool:
     # The source `http` has judged its envelopes itself, and knows the rules of the task.
     envelope = None if TRAITS[info.source].is_api else read_status_envelope(record)
     return envelope is not None and envelope.has_data_field
-
-
-def _list_records(batch: Batch, limit: int) -> list[Record]:
-    records: Sequence[Any] = list_first_records(batch.records, limit)
-    return [msgspec.to_builtins(record) if isinstance(record, msgspec.Struct) else record for record in records]

@@ -11,7 +11,7 @@ from typing import Any
 from collect_node._plugin.copies import ALL_ROWS, CopyContext
 from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.remedies import SetOption
-from collect_node.plugin import Batch, Comparable, Permanent
+from collect_node.plugin import Batch, Comparable, Permanent, Record
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
@@ -59,10 +59,8 @@ class LoneMessageStage(Stage):
             self._may_be_message = self._is_named_message or all(map(_has_form_of_message, records))
         return batch
 
-    def _select_own_fields(self, record: Any) -> dict[str, Any]:
-        """Return the fields that come from the response. A record of another class than a dict has none."""
-        if not isinstance(record, Mapping):
-            return {}
+    def _select_own_fields(self, record: Record) -> Record:
+        """Return the fields that come from the response."""
         added = self.plugins.info.spec.source.get("add_fields", ())
         return {
             name: value for name, value in record.items() if name not in added and not name.startswith(_ADDED_PREFIXES)

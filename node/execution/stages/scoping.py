@@ -5,16 +5,13 @@ from msgspec.structs import replace
 from collect_node._plugin.changes import PREVIOUS_KEY
 from collect_node._plugin.context import Scope
 from collect_node._plugin.data import list_batch_fields
-from collect_node.plugin import Batch, CollectContext, Columns, Field, Permanent, Schema
+from collect_node.plugin import Batch, Columns, Field, Permanent, Schema
 from node.execution.pipeline.stage import Stage
 from plugins.shared.tables.scopes import add_scope_to_key, get_scope_type, is_scope_field
 
 
 class ScopeStage(Stage):
     """The stage that adds the column `_target` after the transforms. Raises Permanent if the rows have that field."""
-
-    def prepare_source(self, context: CollectContext) -> CollectContext:
-        return replace(context, accepts_structs=False)
 
     async def apply(self, batch: Batch) -> Batch:
         scope = self.plugins.info.scope

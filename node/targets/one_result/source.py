@@ -224,7 +224,7 @@ class _ShardReading:
         self._queues = queues
         self._reader = reader
         self._references = references
-        self._context = replace(context, accepts_structs=False)
+        self._context = context
         self.running: set[asyncio.Task[None]] = set()
         self.results: list[_Result] = []
         self._records = 0

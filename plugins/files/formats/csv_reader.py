@@ -10,11 +10,10 @@ is clearly a title; see `plugins.files.reading.layout`.
 import collections
 import contextlib
 import csv
-import functools
 import io
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -69,8 +68,6 @@ _PARSE_ERRORS = {
     "larger than field limit": f"a field has more than {MAX_FIELD_CHARS:,} characters; perhaps a quote is never closed",
     "new-line character": "a carriage return stands within a field without quotes",
 }
-MAX_STRUCT_COLUMNS = 1000
-"""The struct type for a wider row takes too long to create."""
 
 
 class CsvReader(BlockReader):
@@ -567,7 +564,8 @@ class CsvReader(BlockReader):
 
         if self._casts:
             good = self._cast_rows(good, chunk)
-        chunk.records += rows_to_records(self.columns, good, structs=self.structs)
+        columns = self.columns
+        chunk.records += [dict(zip(columns, row)) for row in good]  # noqa: B905 -- a check would cost a fifth more
 
     def _keep_record_rows(self, rows: list[list[str]], chunk: ReadResult) -> list[list[Any]]:
         """Leave out the rows that do not decode or do not fit the columns, comments, and repeated headers."""
@@ -698,24 +696,3 @@ def number_repeated_names(names: Sequence[str]) -> list[str]:
 def _replace_undecoded_bytes(text: str) -> str:
     """Return the text with a replacement character for bytes that did not decode."""
     return _UNDECODED.sub("\ufffd", text)
-
-
-def rows_to_records(columns: Sequence[str], rows: Iterable[Sequence[Any]], *, structs: bool) -> Iterable[Any]:
-    """Turn rows into records. Each row must have a value for each column.
-
-    `structs`: return structs, which give the same JSON as dicts in two thirds of the time; see `CollectContext`.
-    """
-    row_type = _define_row_type(tuple(columns)) if structs and len(columns) <= MAX_STRUCT_COLUMNS else None
-    if row_type is None:
-        return [dict(zip(columns, row)) for row in rows]  # noqa: B905 -- a check would cost a fifth more
-    return itertools.starmap(row_type, rows)
-
-
-@functools.lru_cache(maxsize=16)
-def _define_row_type(columns: tuple[str, ...]) -> type[msgspec.Struct] | None:
-    """Define a struct with these fields. Returns None for names that a struct cannot have, such as with a quote."""
-    names = {f"c{index}": name for index, name in enumerate(columns)}
-    try:
-        return msgspec.defstruct("Row", list(names), rename=names, gc=False)
-    except ValueError:
-        return None

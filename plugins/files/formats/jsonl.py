@@ -19,7 +19,6 @@ from collect_node._plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node._plugin.nesting import check_json_depth, may_have_deep_line
 from collect_node._plugin.options import about
 from collect_node.plugin import Batch, Erasure, Record, RecordError
-from plugins.capabilities import AcceptsStructs
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.blocks import BlockReader, count_lines
@@ -168,14 +167,10 @@ class JsonlSinkOptions(FileSinkOptions, kw_only=True):
     format = "jsonl"
 
 
-class JsonlSink(FileSink[JsonlSinkOptions], AcceptsStructs):
+class JsonlSink(FileSink[JsonlSinkOptions]):
     """A folder of JSON Lines files, or a single file."""
 
     format = "jsonl"
-
-    @property
-    def accepts_structs(self) -> bool:
-        return self._partitions is None
 
     def _encode_records(self, records: Sequence[Record]) -> bytes:
         try:

@@ -268,8 +268,6 @@ class SegmentReader:
     parse_rows = PARSE_ROWS
     """Records that are parsed together."""
     selection: RecordFilter | None = None
-    structs = False
-    """Whether records may be structs."""
     columnar = False
     """Whether records may be an Arrow table; see `_read_table`."""
     schema = Schema()
@@ -304,7 +302,6 @@ class SegmentReader:
 
     def prepare_output(self, context: CollectContext) -> None:
         """Choose the form of the records before a shard reads them. Subclasses may set `schema` here."""
-        self.structs = context.accepts_structs and self.selection is None and not self.options.file_field
         self.columnar = context.accepts_columns
 
     def read_chunk(self, max_records: int, size: int) -> ReadResult:
@@ -412,7 +409,6 @@ class PartitionReader(SegmentReader):
 
     def prepare_output(self, context: CollectContext) -> None:
         self._reader.prepare_output(context)
-        self._reader.structs = False
         self.schema = self._reader.schema
         if self.schema.fields:
             own = self.schema.index_fields()

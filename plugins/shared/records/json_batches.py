@@ -24,19 +24,18 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
     if count_changed:
         report_duplicate_keys(batch.records, fields, count_changed)
     records = batch.records.to_json_records() if isinstance(batch.records, Columns) else batch.records
-    if records and isinstance(records[0], dict):  # a source may also give structs, which are only encoded
-        for field in fields:
-            values = [record.get(field.name) for record in records]
-            if not _are_json_values(values, field.type):
-                values = list(map(to_json_value, values))
-                if records is batch.records:  # other sinks get the same batch
-                    records = list(map(dict, records))
-                _replace_values(records, field.name, values)
+    for field in fields:
+        values = [record.get(field.name) for record in records]
+        if not _are_json_values(values, field.type):
+            values = list(map(to_json_value, values))
+            if records is batch.records:  # other sinks get the same batch
+                records = list(map(dict, records))
+            _replace_values(records, field.name, values)
 
-            if count_changed is None:
-                continue
-            if count := _count_not_finite(values, field.type):
-                count_changed(field.name, "NaN or infinity was stored as text", count)
+        if count_changed is None:
+            continue
+        if count := _count_not_finite(values, field.type):
+            count_changed(field.name, "NaN or infinity was stored as text", count)
     return batch if records is batch.records else replace(batch, records=records)
 
 

@@ -1,44 +1,32 @@
-"""Rows that go straight into JSON Lines need no dicts. The result is the same."""
+"""Rows go from CSV into JSON Lines with any name of a column. Python's own parser is the judge."""
 
 import csv
-from pathlib import Path
-from typing import Any
+import json
 
 import pytest
 
-from plugins.files.formats.jsonl import JsonlSink
 from tests.bench.plugins.worker import InProcessWorker
+
+TEXT = 'ä"\n'
 
 
 @pytest.mark.parametrize(
-    ("column", "source", "sink", "structs"),
+    ("column", "source", "sink", "rows"),
     [
-        ("größe in m²", {}, {}, True),
-        ("c0", {"types": {"n": "integer"}, "null": [""]}, {}, True),
-        ('a "b"', {}, {}, False),
-        ("a\\\tb", {}, {}, False),
-        ("a", {"file_field": "file"}, {}, False),
-        ("a", {}, {"partition": ["n"]}, False),
+        ("größe in m²", {}, {}, [("1", TEXT), ("2", "")]),
+        ("c0", {"types": {"n": "integer"}, "null": [""]}, {}, [(1, TEXT), (2, None)]),
+        ('a "b"', {}, {}, [("1", TEXT), ("2", "")]),
+        ("a\\\tb", {}, {}, [("1", TEXT), ("2", "")]),
+        ("a", {"file_field": "file"}, {}, [("1", TEXT, "in.csv"), ("2", "", "in.csv")]),
+        ("a", {}, {"partition": ["n"]}, [("1", TEXT), ("2", "")]),
     ],
 )
-async def test_structs_give_the_bytes_of_dicts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, column: str, source: Any, sink: Any, structs: bool
-) -> None:
+async def test_names_and_values_arrive_unchanged(tmp_path, column, source, sink, rows):
     with (tmp_path / "in.csv").open("w", newline="", encoding="utf-8") as file:
-        csv.writer(file).writerows([["n", column], [1, 'ä"\n'], [2, ""]])
-    seen, encode = set[type](), JsonlSink._encode_records
+        csv.writer(file).writerows([["n", column], [1, TEXT], [2, ""]])
 
-    def noting(self: JsonlSink, records: Any) -> bytes:
-        seen.update(map(type, records))
-        return encode(self, records)
+    task = {"plugin": "csv", "path": "in.csv", **source}, {"plugin": "jsonl", "path": "out", **sink}
+    assert await InProcessWorker(tmp_path).run(*task) == 2
 
-    async def written(out: str) -> list[bytes]:
-        task = {"plugin": "csv", "path": "in.csv", **source}, {"plugin": "jsonl", "path": out, **sink}
-        assert await InProcessWorker(tmp_path).run(*task) == 2
-        return [part.read_bytes() for part in sorted((tmp_path / out).rglob("*.jsonl"))]
-
-    monkeypatch.setattr(JsonlSink, "_encode_records", noting)
-    first = await written("first")
-    assert (dict not in seen) == structs
-    monkeypatch.setattr(JsonlSink, "accepts_structs", False)
-    assert await written("second") == first
+    lines = b"".join(part.read_bytes() for part in sorted((tmp_path / "out").rglob("*.jsonl"))).splitlines()
+    assert list(map(json.loads, lines)) == [dict(zip(("n", column, "file"), row, strict=False)) for row in rows]
