@@ -16,6 +16,7 @@ import contextlib
 import dataclasses
 import graphlib
 import itertools
+import time
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -63,7 +64,11 @@ GROUP_EVENT = "small tables copied so far"
 REPEAT_EVENT = "the transforms get the rows of this table again, because it cannot be copied with the small tables"
 CODE_SECONDS = 1.0
 CODE_SECONDS_PER_STREAM = 0.05
-"""Seconds for which user code may run while a run is planned. Each stream adds about what its own jobs would cost."""
+"""CPU seconds that user code may take while a run is planned. Each stream adds about what its own jobs would cost."""
+WALL_TIME_WEIGHT = 0.05
+"""The share of the wall time that counts as CPU time too, so that code which only waits also runs out of time."""
+BUDGET_CHECK_INTERVAL = 0.05
+"""Seconds between two checks of the budget while user code runs."""
 
 FixPlan = Callable[[Source, JobPlugins, Sequence[ShardPlan]], FixedPlan]
 """Checks what a source has planned for a stream, and returns the plan."""
@@ -108,16 +113,24 @@ def _may_copy_stream(info: JobInfo) -> bool:
     return is_repeatable and not is_limited and may_run_in_plan(info)
 
 
+def _read_code_clock() -> float:
+    return time.process_time() + WALL_TIME_WEIGHT * time.monotonic()
+
+
 class CodeBudget:
     """The time for which the user's code may run in the job that plans.
 
     No other table starts until the plan is done, and the code runs again for a stream that is not published. The budget
     bounds both costs. Once it is spent, the streams with code are left to shards, which spread over the nodes.
+
+    It counts the CPU time of the worker process. In wall time, a busy host would spend it on the first stream.
     """
 
     def __init__(self) -> None:
         self._seconds = CODE_SECONDS
+        self._deadline = 0.0
         self._timeout: asyncio.Timeout | None = None
+        self._next_check: asyncio.TimerHandle | None = None
 
     @property
     def is_spent(self) -> bool:
@@ -126,19 +139,29 @@ class CodeBudget:
     @contextlib.asynccontextmanager
     async def limit_stream(self) -> AsyncIterator[None]:
         """Leave the block when the budget is spent. The time counts from `start_clock`, so imports are free."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None) as timeout:
-                self._timeout = timeout
-                yield
-
-        self._timeout = None
-        deadline = timeout.when()
-        if deadline is not None:
-            self._seconds = 0 if timeout.expired() else deadline - asyncio.get_running_loop().time()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(None) as timeout:
+                    self._timeout = timeout
+                    yield
+        finally:
+            self._timeout = None
+            if self._next_check is not None:
+                self._next_check.cancel()
+                self._next_check = None
+                self._seconds = self._deadline - _read_code_clock()
 
     def start_clock(self) -> None:
-        if self._timeout is not None:
-            self._timeout.reschedule(asyncio.get_running_loop().time() + self._seconds + CODE_SECONDS_PER_STREAM)
+        if self._timeout is not None and self._next_check is None:
+            self._deadline = _read_code_clock() + self._seconds + CODE_SECONDS_PER_STREAM
+            self._check_deadline(self._timeout)
+
+    def _check_deadline(self, timeout: asyncio.Timeout) -> None:
+        loop = asyncio.get_running_loop()
+        if _read_code_clock() < self._deadline:
+            self._next_check = loop.call_later(BUDGET_CHECK_INTERVAL, self._check_deadline, timeout)
+        else:
+            timeout.reschedule(loop.time())
 
 
 class _ReadStream(Source[Any], ListsColumns):

@@ -150,6 +150,11 @@ import time
 
 seen = set()
 
+def compute(seconds):
+    end = time.thread_time() + seconds
+    while time.thread_time() < end:
+        pass
+
 def keep_new(row):
     {action}
     if row["id"] not in seen:
@@ -162,7 +167,7 @@ def keep_new(row):
 @pytest.mark.parametrize(
     ("action", "check", "rejected"),
     [
-        (f"if row['id'] == 1: time.sleep({2 * CODE_SECONDS})", "1", []),
+        (f"if row['id'] == 1: compute({1.3 * CODE_SECONDS})", "1", []),
         ("assert row['id'] % 2 == 0", "1", range(1, 12, 2)),
         ("pass", "id % 2 = 0", range(1, 12, 2)),
         ("from memory import seen", "id % 2 = 0", range(1, 12, 2)),
