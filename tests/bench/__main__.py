@@ -48,6 +48,7 @@ BENCHMARKS = {
     "target-lists": "CPU time for a page or an API call of a list, against Scrapy, and the memory of a long list",
     "targets": "a task with many targets: three nodes against one, CPU for a target, and replicated state",
     "tenants": "what a token costs, and how tenants share three nodes",
+    "tiny-files": "what a node saves by copying a tiny file while it is planned",
     "top": "CPU time of `collect top` and of the nodes that it watches, against 3.4.0 and with a small backlog",
     "warming": "how long a small run of a real tap takes, with and without preparation",
     "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes performance.md",
