@@ -161,6 +161,7 @@ def test_new_rows_of_mysql(tmp_path: Path) -> None:
     assert (int(after) - int(before)) / len(NAMES) <= MAX_MYSQL_STATEMENTS
 
 
+@pytest.mark.core
 def test_a_copy_with_a_python_transform(server: str) -> None:
     shop = create_database(server, TABLES + ROWS)
     copy = create_database(server)
@@ -188,6 +189,7 @@ def test_a_second_copy_with_foreign_keys(server: str) -> None:
     assert run_psql(copy, "TABLE mine") == ["1"]
 
 
+@pytest.mark.core
 def test_a_copy_with_targets(server: str) -> None:
     shop = create_database(server, TABLES + ROWS)
     copy = create_database(server)
