@@ -72,7 +72,8 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
-        "apprise", "playwright", "python_socks", "packaging",
+        "apprise", "playwright", "python_socks", "packaging", "cachetools", "chardet",
+        "backports.zstd", "compression.zstd",  # the standard library has the second since Python 3.14
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
         "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore", "psutil",
     ),
@@ -81,7 +82,7 @@ LAYERS = {
         "collect_node", "jwt", "obstore", "pyrage",
         "node", "gossip", "sharding", "state", "plugins", "tui", "aiohttp", "cronsim", "cyclopts", "dns", "msgspec",
         "prometheus_client", "psutil", "pyroaring", "rich", "structlog", "yaml", "yarl", "zeroconf", "zmq",
-        "cryptography", "multidict", "redis",
+        "cryptography", "multidict", "redis", "cachetools",
         "aiormq", "pamqp", "pymongo", "asyncssh", "pyarrow",
     ),
 }  # fmt: skip
