@@ -18,6 +18,7 @@ __all__ = ["reader"]
 
 RUSSIAN = "Производство в первом квартале выросло"
 JAPANESE = "今年の第一四半期の工業生産は増えました"
+THAI = "การผลิตภาคอุตสาหกรรมในไตรมาสแรกเพิ่มขึ้น"
 TEXTS = [
     ("gb2312", "gb18030", "王镕说本市今年第一季度工业生产情况平稳"),
     ("big5", "cp950", "本市今年第一季度工業生產情況平穩€"),
@@ -28,6 +29,11 @@ TEXTS = [
     ("koi8-r", "koi8-r", RUSSIAN),
     ("iso-8859-5", "iso-8859-5", RUSSIAN),
     ("iso-8859-2", "iso-8859-2", "Zażółć gęślą jaźń"),
+    ("tis-620", "cp874", THAI),
+    ("windows-1257", "cp1257", "Pirmąjį ketvirtį pramonės gamyba išaugo"),
+    ("ibm866", "cp866", RUSSIAN),
+    ("windows-1256", "cp1256", "ارتفع الإنتاج الصناعي في الربع الأول"),
+    ("iso-8859-1", "cp1252", "La città è più grande però non può crescere così"),
     ("iso-8859-1", "cp1252", "Größe für 5 €"),
     ("iso-8859-1", "cp1252", "Voyage à Paris"),
 ]
@@ -69,6 +75,22 @@ async def test_a_guess_is_named_once(reader: Reader, kind: str, header: str) -> 
 async def test_a_western_label_on_chinese_text_is_doubted(reader: Reader) -> None:
     await reader.read_title("json", write_document("json", TEXTS[0][2], "gbk"), "iso-8859-1")
     assert 'encoding = "gb18030"' in reader.messages[0]
+
+
+async def test_a_western_label_within_a_page_does_not_decide_the_guess(reader: Reader) -> None:
+    await reader.read_title("page", b'<meta charset="iso-8859-1">' + write_document("page", THAI, "cp874"))
+    assert 'encoding = "cp874"' in reader.messages[0]
+
+
+async def test_an_unlabelled_thai_page_is_read(reader: Reader) -> None:
+    assert await reader.read_title("page", write_document("page", THAI, "cp874")) == THAI
+    assert ["cp874 was guessed" in message for message in reader.messages] == [True]
+
+
+@pytest.mark.parametrize("label", [None, "shift_jis"])
+def test_a_cut_character_does_not_change_the_guess(label: str | None) -> None:
+    text = decode_text(f'["{JAPANESE}", "'.encode("cp932") + b'\x8d"]', label)
+    assert (text.data.decode(), text.replaced) == (f'["{JAPANESE}", "\ufffd"]', 1)
 
 
 async def test_invalid_bytes_are_counted_in_every_run(reader: Reader) -> None:

@@ -8,16 +8,14 @@ label under which the text does not decode gives way to the next one, and finall
 """
 
 import codecs
-import itertools
 import re
 from collections.abc import Callable, Iterable
 from typing import Annotated, NamedTuple
 
 from collect_node._plugin.options import InvalidOption, about
-from plugins.shared.text.guessing import REAL_UTF8, guess_encoding, is_decodable, is_latin_encoding
+from plugins.shared.text.guessing import REAL_UTF8, WESTERN, guess_encoding, is_decodable, is_latin_encoding
 
 UTF8 = "utf-8"
-WESTERN = "cp1252"
 STRICT = "collect.browser"
 """The error handler that decodes what Python's codecs lack but browsers know, and raises for any other bytes."""
 _REPLACE = "collect.browser-replace"
@@ -39,10 +37,7 @@ _CHARACTER_SET = re.compile(r"cp\d|iso|euc|mac|koi|gb|big5|shift|hz|johab|tis|ut
 """The codecs of Python that are character sets. Others, such as `unicode-escape`, must not be chosen by a server."""
 _EAST_ASIAN = ("gb", "big5", "cp932", "cp949", "cp950", "euc", "shift")
 _XML_DECLARATION = re.compile(rb"""\s*<\?xml[^>]*?encoding\s*=\s*["']([\w.:-]+)""")
-_WORD = re.compile(rb"[A-Za-z]?[\x80-\xff][\x30-\xff]*")
 _FOREIGN_WORD = re.compile(rb"[\x81-\xff]{4}")
-_SAMPLE_WORDS = 1000
-_SAMPLE_BYTES = 8192
 
 
 class DecodedText(NamedTuple):
@@ -194,12 +189,12 @@ def _decode_legacy_text(body: bytes, declared: list[str]) -> DecodedText:
     for codec in declared:
         text = _decode_as(body, codec)
         if codec == WESTERN and _FOREIGN_WORD.search(body):
-            guess = guess_document_encoding(body)
+            guess = guess_encoding(body)
             return text if is_latin_encoding(guess) else text._replace(guess=guess)
         if _is_mostly_valid(text):
             return text
 
-    guess = guess_document_encoding(body)
+    guess = guess_encoding(body) or WESTERN
     text = _decode_as(body, find_codec(guess))
     is_confirmed = text.encoding in (UTF8, *declared)  # the text is only damaged
     return text if is_confirmed else text._replace(guess=guess)
@@ -214,12 +209,6 @@ def _is_mostly_valid(text: DecodedText) -> bool:
     # Most bytes are valid in a legacy encoding by chance, but few are in UTF-8.
     characters_per_error = 2 if text.encoding == UTF8 else 100
     return characters_per_error * text.replaced < beyond_ascii
-
-
-def guess_document_encoding(body: bytes) -> str:
-    """Guess an encoding from the first words beyond ASCII. Without a clear result, it is Windows-1252."""
-    words = (word[0] for word in itertools.islice(_WORD.finditer(body), _SAMPLE_WORDS))
-    return guess_encoding(b" ".join(words)[:_SAMPLE_BYTES]) or WESTERN
 
 
 def _decode_as(body: bytes, codec: str) -> DecodedText:
