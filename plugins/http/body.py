@@ -20,6 +20,7 @@ from collect_node._plugin.duplicate_keys import has_all_members, has_duplicate_k
 from collect_node._plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node._plugin.nesting import check_json_depth
 from collect_node._plugin.remedies import Phrase
+from plugins.shared.text.delimiters import Quoting, detect_delimiter
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
@@ -33,6 +34,8 @@ _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
 )
 """By content type or by the end of the URL's path. JSON and XML are known by their first character."""
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
+_CSV_HEADER = re.compile(r'(?:(?<![^,;\t|\r\n])(?:"[^"]*+")++|[^\r\n])++')
+"""The first row. A name in quotes may have line breaks."""
 WEB_PAGE = "a web page"
 USE_CRAWL = Phrase("use-crawl", "to collect fields of web pages, use the source `crawl`")
 
@@ -131,8 +134,9 @@ def _parse_json_line(line: bytes, on_nan: _Constant) -> Any:
 
 
 def _parse_csv(text: str) -> list[list[str]]:
-    header = text.partition("\n")[0]
-    delimiter = max(",;\t|", key=header.count)
+    # Only the header decides, or a single column of values such as "a;b" would be split.
+    header = _CSV_HEADER.search(text)
+    delimiter = detect_delimiter([header[0]] if header else [], Quoting())
     try:
         return [row for row in csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True) if row]
     except csv.Error as error:

@@ -5,7 +5,7 @@ credentials/  AWS roles and secrets from commands, which are renewed when they e
 network/      allowed addresses, SSH tunnels and TLS
 reading/      ranges, cursors and snapshots
 records/      converts records and values
-text/         decodes text, and guesses encodings
+text/         decodes text, and guesses encodings and delimiters
 tables/       the names and definitions of tables, and the rules of all sinks with tables
 encoding/     encodes batches for a sink in another process
 concurrency   waits for events, and ends groups of asyncio tasks

@@ -1,11 +1,7 @@
 """The dialect of a CSV file: the options, and what can be detected from its first lines."""
 
-import collections
-import contextlib
-import csv
-import io
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
 from collect_node._plugin import ordering
@@ -15,9 +11,8 @@ from plugins.files.reading.casts import get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import check_encoding_name
+from plugins.shared.text.delimiters import Quoting, detect_delimiter, find_common_width, trim_after_quotes
 
-DELIMITERS = ",;\t|"
-"""In the order of preference if several fit equally well."""
 DELIMITER_SENTINEL = "\ud800"
 NULL_SENTINEL = "\ud801"
 """Characters that no decoded text contains. During parsing, the first replaces a multi-character delimiter and the
@@ -101,6 +96,10 @@ class CsvOptions(FileOptions, kw_only=True):
             yield report_ignored("quoted_null", "without null", 'name the texts that mean null: null = [""]')
 
     @property
+    def quoting(self) -> Quoting:
+        return Quoting(self.quotechar, self.escape)
+
+    @property
     def null_texts(self) -> tuple[str, ...]:
         """The texts that mean null in a column of numbers, times or booleans. The option `null` replaces them."""
         return ("",) if self.null else NULL_TEXTS
@@ -154,7 +153,7 @@ class CsvDialect:
         if self.delimiter != self.file_delimiter:
             text = text.replace(self.file_delimiter, DELIMITER_SENTINEL)
         if self._options.trim:
-            text = _trim_after_quotes(text, self.delimiter, self._options)
+            text = trim_after_quotes(text, self.delimiter, self._options.quoting)
         return text if self._unquoted is None else self._unquoted.sub(lambda match: NULL_SENTINEL + match[0], text)
 
     def restore_row(self, row: list[str]) -> list[str]:
@@ -171,23 +170,6 @@ class CsvDialect:
         return [self._null_spellings.get(value, value) for value in values] if self._null_spellings else values
 
 
-def _trim_after_quotes(text: str, delimiter: str, options: CsvOptions) -> str:
-    """Remove the spaces and tabs after closing quotes, which Python's CSV reader refuses.
-
-    Banks write a tab there, so that Excel shows long numbers in full.
-    """
-    if not options.quotechar or options.escape:
-        return text
-    quote, separator = re.escape(options.quotechar), re.escape(delimiter)
-    blanks = " \t".replace(delimiter, "")
-    field_end = rf"(?={separator}|\r?$)"
-    if re.search(rf"(?m){quote}[{blanks}]+{field_end}", text) is None:
-        return text
-    # Match every quoted field, so that the quotes inside one are not taken for its end.
-    field = rf"(?:^|(?<={separator})) *(?:{quote}[^{quote}]*+{quote})++"
-    return re.sub(rf"(?m)({field})[{blanks}]*{field_end}", r"\1", text)
-
-
 def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
     """Detect the dialect of a file that begins with these lines."""
     skip = options.skip_lines
@@ -199,38 +181,8 @@ def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
 
     if not delimiter:
         lines = [line for line in lines if not (options.comment and line.startswith(options.comment))]
-        candidates = [candidate for candidate in DELIMITERS if candidate not in (options.quotechar, options.escape)]
-        delimiter = max(candidates, key=lambda char: find_common_width(_count_row_widths(lines, char, options)))
+        delimiter = detect_delimiter(lines, options.quoting)
     return CsvDialect(options, delimiter, skip)
-
-
-def parse_csv(lines: Iterable[str], delimiter: str, options: CsvOptions, *, trim: bool = False) -> Iterator[list[str]]:
-    return csv.reader(
-        lines,
-        delimiter=delimiter,
-        quotechar=options.quotechar or None,
-        escapechar=options.escape or None,
-        quoting=csv.QUOTE_MINIMAL if options.quotechar else csv.QUOTE_NONE,
-        skipinitialspace=trim,
-        strict=True,  # notices an unclosed quote, and the text after a closing one that a wrong delimiter leaves
-    )
-
-
-def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions) -> list[int]:
-    widths: list[int] = []
-    if delimiter not in "".join(lines):
-        return widths
-    trimmed = _trim_after_quotes("".join(lines), delimiter, options)
-    lines = io.StringIO(trimmed, newline="\n").readlines()
-    with contextlib.suppress(csv.Error):
-        widths.extend(map(len, parse_csv(lines, delimiter, options)))  # keeps those before an error
-    return widths
-
-
-def find_common_width(widths: Iterable[int]) -> tuple[int, int]:
-    """Return how many rows have the most common width of at least 2, and that width."""
-    top = collections.Counter(width for width in widths if width > 1).most_common(1)
-    return (top[0][1], top[0][0]) if top else (0, 0)
 
 
 def has_surplus_values(row: Sequence[str], width: int) -> bool:

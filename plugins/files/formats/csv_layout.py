@@ -11,12 +11,10 @@ from msgspec.structs import replace
 
 from collect_node._plugin.options import InvalidOption
 from plugins.files.formats.csv_dialect import (
-    DELIMITERS,
     CsvDialect,
     CsvOptions,
     has_surplus_values,
     looks_like_data,
-    parse_csv,
 )
 from plugins.files.reading.layout import (
     SAMPLE_ROWS,
@@ -27,6 +25,7 @@ from plugins.files.reading.layout import (
     find_later_table,
     has_units,
 )
+from plugins.shared.text.delimiters import DELIMITERS, parse_csv
 
 _MALFORMED = ["(malformed)"]
 """Stands for a line that cannot be parsed."""
@@ -153,7 +152,7 @@ class CsvLayout:
 def _parse_rows(lines: Sequence[str], options: CsvOptions) -> dict[int, list[str]]:
     """Map the index of the line in which each row begins to its fields. A comment is a blank row."""
     dialect = CsvDialect(options, options.delimiter, 0)
-    reader: Any = parse_csv(map(dialect.prepare_text, lines), dialect.delimiter, options, trim=options.trim)
+    reader: Any = parse_csv(map(dialect.prepare_text, lines), dialect.delimiter, options.quoting, trim=options.trim)
     rows = {}
     while (index := reader.line_num) < len(lines):
         try:

@@ -46,6 +46,7 @@ from plugins.files.stores.inputs import build_file_changed_error, translate_read
 from plugins.files.writing.partitions import parse_partition_path
 from plugins.shared.reading.selection import check_field_exists, choose_layout
 from plugins.shared.records.formats import STANDARD, ValueLayout
+from plugins.shared.text.delimiters import parse_csv
 from plugins.shared.text.guessing import explain_undecodable
 
 if TYPE_CHECKING:
@@ -247,7 +248,7 @@ class CsvReader(BlockReader):
 
     def _reset_parser(self) -> None:
         lines = self._text.iter_lines()
-        self._rows = csv_dialect.parse_csv(lines, self._dialect.delimiter, self.options, trim=self.options.trim)
+        self._rows = parse_csv(lines, self._dialect.delimiter, self.options.quoting, trim=self.options.trim)
 
     def _read_header(self) -> tuple[list[str], list[str]]:
         """Return the first record if it is a header, and the names of the columns."""

@@ -40,7 +40,6 @@ from collect_node.plugin import (
 )
 from collect_node.plurals import format_count
 from plugins.files.formats import excel_process
-from plugins.files.formats.csv_dialect import DELIMITERS
 from plugins.files.formats.csv_reader import number_repeated_names
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
@@ -49,6 +48,7 @@ from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FileOptions, FilterFactory
 from plugins.files.stores.compression import detect_codec
 from plugins.files.stores.inputs import InputFile, NoMatchingFile
+from plugins.shared.text.delimiters import DELIMITERS
 
 PARSE_TIMEOUT = 900.0
 """Seconds. A sheet of the largest size that fits into memory takes about a minute."""

@@ -139,6 +139,9 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         (b'{"a": 1}\n{"a": 2}', "application/json", "/x", [{"a": 1}, {"a": 2}]),
         (b'{"a": 1}\noops\n', "text/plain", "/export.jsonl.gz", [{"a": 1}, "oops"]),
         (b'a,b\r\n1,"x,\ny"\r\n', "text/csv; header=present", "/x", [["a", "b"], ["1", "x,\ny"]]),
+        (b'"a, b, c";d\r\n1;2\r\n', "text/csv", "/x", [["a, b, c", "d"], ["1", "2"]]),
+        (b"tags\na;b\nc;d\n", "text/csv", "/x", [["tags"], ["a;b"], ["c;d"]]),
+        (b'a;"b\nc"\n1;2\n', "text/csv", "/x", [["a", "b\nc"], ["1", "2"]]),
         ("a;b\n1,5;ä\n".encode("cp1252"), "text/plain", "/report.csv", [["a", "b"], ["1,5", "ä"]]),
         (b"a\tb\n1\t2\n", "text/tab-separated-values", "/x", [["a", "b"], ["1", "2"]]),
         (
