@@ -37,7 +37,7 @@ from typing import Any, NamedTuple, Self
 from uuid import UUID
 
 from collect_node._plugin.exact_json import JsonText, from_json, parse_exact_number
-from collect_node._plugin.times import EPOCH
+from collect_node._plugin.times import EPOCH, PLAIN_INSTANT
 from collect_node._plugin.values import to_json_value
 
 SortKey = tuple[int, Any]
@@ -58,10 +58,6 @@ MAX_CACHED_VALUES = 1 << 16
 MIN_SECONDS = -62_135_596_800
 MAX_SECONDS = 253_402_300_799
 """Seconds from the epoch to the years 1 and 9999. An offset can exceed them, as in "9999-12-31T23:59:59-23:00"."""
-_INSTANT = re.compile(
-    r"\d{4}-\d\d-\d\d(?:[Tt ](?!24)\d\d:\d\d(?::\d\d(?P<fraction>\.\d{1,9})?)?(?:[Zz]|[+-]\d\d(?::?\d\d)?)?)?", re.ASCII
-)
-"""It excludes the hour 24, which `fromisoformat` accepts only since Python 3.14."""
 _NUMBER = re.compile(
     r"[+-]?(?:\d+(?P<real>(?:\.\d*)?(?:[eE][+-]?\d{1,3})?)|(?P<bare>\.\d+(?:[eE][+-]?\d{1,3})?))", re.ASCII
 )
@@ -186,7 +182,7 @@ def _parse_text(text: str) -> SortKey | None:
     if not bare or not (bare[0].isdigit() or bare[0] in "+-."):  # a shortcut: neither pattern can match
         return (STRING, text)
 
-    if match := _INSTANT.fullmatch(bare):
+    if match := PLAIN_INSTANT.fullmatch(bare):
         nanoseconds = _parse_instant(bare, match["fraction"])
         return (STRING, text) if nanoseconds is None else (INSTANT, nanoseconds)
 

@@ -8,19 +8,16 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from collect_node._plugin.times import EXACT_DATE, EXACT_DATETIME, OFFSET
 from collect_node._plugin.types import Type
 
-_DATE = r"[1-9]\d{3}-\d\d-\d\d"
-_MINUTE = r"(?:[01]\d|2[0-3]):[0-5]\d"
-TIME_OF_DAY = rf"{_MINUTE}:[0-5]\d(?:\.\d{{1,6}})?"
-_INSTANT = rf"{_DATE}[T ](?:{TIME_OF_DAY}|{_MINUTE})"
 _PATTERNS = {
-    "date": re.compile(_DATE, re.ASCII),
-    "datetime": re.compile(rf"{_INSTANT}|{_DATE}", re.ASCII),
-    "timestamp": re.compile(rf"{_INSTANT}(?:Z|[+-]\d\d(?::?\d\d)?)", re.ASCII),
+    "date": re.compile(EXACT_DATE, re.ASCII),
+    "datetime": re.compile(rf"{EXACT_DATETIME}|{EXACT_DATE}", re.ASCII),
+    "timestamp": re.compile(rf"{EXACT_DATETIME}(?:Z|{OFFSET})", re.ASCII),
 }
 INSTANT_KINDS = tuple(_PATTERNS)
-_TRAILING_OFFSET = re.compile(r".*\d:\d\d(?:[.,]\d+)? ?([+-]\d\d(?::?\d\d)?) *")
+_TRAILING_OFFSET = re.compile(rf".*\d:\d\d(?:[.,]\d+)? ?({OFFSET}) *")
 
 
 def infer_time_type(values: Collection[Any]) -> Type | None:

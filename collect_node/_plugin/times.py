@@ -14,6 +14,19 @@ NAIVE_EPOCH = EPOCH.replace(tzinfo=None)
 EPOCH_DAY = EPOCH.toordinal()
 _DAYS_IN_400_YEARS = 146_097
 """The Gregorian calendar repeats after this many days."""
+
+_MINUTE = r"(?:[01]\d|2[0-3]):[0-5]\d"
+"""It excludes the hour 24, which `fromisoformat` accepts only since Python 3.14."""
+OFFSET = r"[+-]\d\d(?::?\d\d)?"
+PLAIN_INSTANT = re.compile(
+    rf"\d{{4}}-\d\d-\d\d(?:[Tt ]{_MINUTE}(?::\d\d(?P<fraction>\.\d{{1,9}})?)?(?:[Zz]|{OFFSET})?)?", re.ASCII
+)
+"""The usual forms of a date or time. They compare as instants, and `fromisoformat` reads all but their nanoseconds."""
+EXACT_DATE = r"[1-9]\d{3}-\d\d-\d\d"
+EXACT_TIME = rf"{_MINUTE}:[0-5]\d(?:\.\d{{1,6}})?"
+EXACT_DATETIME = rf"{EXACT_DATE}[T ](?:{EXACT_TIME}|{_MINUTE})"
+"""The forms that `datetime` and all typed sinks hold exactly: a year from 1000 on, and at most microseconds."""
+
 _CLOCK = r"(\d+):([0-5]\d)(?::([0-5]\d)(?:\.(\d{1,9})0*)?)?"
 _INSTANT = re.compile(rf"([+-]?\d{{4,9}})-(\d\d)-(\d\d)(?:[Tt ]{_CLOCK} ?(?:[Zz]|([+-])(\d\d):?(\d\d)?)?)?", re.ASCII)
 _DURATION = re.compile(rf"(?:(-?\d+) days?, )?(-)?{_CLOCK}", re.ASCII)

@@ -39,7 +39,7 @@ _NUMBER = re.compile(r"[+-]?((0|[1-9]\d*)(\.\d*)?|\.\d+)([eE][+-]?\d{1,4})?", re
 _PLAIN_INTEGER = re.compile(r"0|-?[1-9]\d{0,17}", re.ASCII)
 _CODE = re.compile(r"\s*(\+\d+|[+-]?\d+[eE]\d+)\s*", re.ASCII)
 _NOT_FINITE = re.compile(r"nan|[+-]?inf(inity)?", re.IGNORECASE)
-_PLAIN_INSTANT = re.compile(r"\d{4}-\d\d-\d\d(?:[T ](?:[01]\d|2[0-3]):\d\d:\d\d(?:\.\d{1,6})?Z?)?", re.ASCII)
+_EXACT_UTC = re.compile(rf"{times.EXACT_DATETIME}Z?|{times.EXACT_DATE}", re.ASCII)
 EXACT_CONTEXT = Context(prec=MAX_PREC)
 JSON_CLASSES = {str, int, bool, type(None)}
 """A value of one of these classes is its own JSON form."""
@@ -287,8 +287,8 @@ def _convert_instant(target: Type, value: Any) -> dt.date | str:
     if isinstance(value, str):
         if value in ("infinity", "-infinity") or ZERO_DATE.fullmatch(value):  # special values stay text
             return str(value)
-        # The usual form is left to the parser of `datetime`, which has microseconds and no year 0.
-        if target.unit == "us" and _PLAIN_INSTANT.fullmatch(value) and not value.startswith("0000"):
+        # The usual form is left to the parser of `datetime`, which is faster.
+        if target.unit == "us" and _EXACT_UTC.fullmatch(value):
             value = dt.date.fromisoformat(value) if len(value) == 10 else dt.datetime.fromisoformat(value)
     elif not isinstance(value, dt.date):
         raise ValueError("it is not a date or time")  # noqa: TRY004 -- callers expect one error

@@ -9,7 +9,8 @@ from collections.abc import Callable, Collection, Iterable
 
 from collect_node._plugin import types
 from collect_node._plugin.exact_json import FLOAT_DIGITS
-from collect_node._plugin.text_times import TIME_OF_DAY, infer_time_type
+from collect_node._plugin.text_times import infer_time_type
+from collect_node._plugin.times import EXACT_TIME
 from collect_node._plugin.values import build_converter
 from collect_node.plugin import Type
 
@@ -27,7 +28,7 @@ _PATTERNS = {
         "int64": _INTEGER,
         "float64": rf"{_INTEGER}(?:\.\d+)?(?:[eE][+-]?\d{{1,3}})?|NaN|nan|-?(?:[iI]nf|Infinity)",
         "boolean": "true|false|True|False|TRUE|FALSE",
-        "time": TIME_OF_DAY,
+        "time": EXACT_TIME,
     }.items()
 }
 
