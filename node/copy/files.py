@@ -29,7 +29,7 @@ from node.spec.write_modes import hash_filter, hash_target_list
 from node.terminal.failures import CommandError, UsageError
 from plugins.files.outputs import WORK_SUFFIX, remove_work_folders
 from plugins.files.stores.compression import detect_codec_by_suffix
-from plugins.files.stores.inputs import COMPRESSORS, CORRUPTION_ERRORS, StoredFile, list_members
+from plugins.files.stores.inputs import COMPRESSORS, StoredFile, list_members, list_read_errors
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from state.storage.durable import replace_file
 
@@ -244,7 +244,7 @@ def detect_member_format(address: str) -> str:
     try:
         file = StoredFile(name=str(path), label="", size=path.stat().st_size, open=lambda: path.open("rb"))
         members, _ = list_members(file, detect_codec_by_suffix(path.name) or "tar")
-    except (OSError, *CORRUPTION_ERRORS) as error:
+    except list_read_errors() as error:
         raise UsageError(
             f"source {address}: the archive cannot be read ({getattr(error, 'strerror', '') or error})"
         ) from None

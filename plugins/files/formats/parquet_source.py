@@ -37,7 +37,7 @@ from plugins.files.reading.source import (
     ReadResult,
     SegmentReader,
 )
-from plugins.files.stores.inputs import CORRUPTION_ERRORS, translate_read_error
+from plugins.files.stores.inputs import list_read_errors, translate_read_error
 from plugins.shared.reading.selection import check_field_exists
 
 if TYPE_CHECKING:
@@ -258,7 +258,7 @@ class ParquetReader(SegmentReader):
 
         try:
             yield
-        except (pa.ArrowException, ValueError, OverflowError, OSError, *CORRUPTION_ERRORS) as error:
+        except list_read_errors(pa.ArrowException, ValueError, OverflowError) as error:
             if isinstance(error, OSError) and error.errno is not None:
                 raise translate_read_error(self._name, error) from error
             raise self._build_corrupt_error(f"{where}{error}") from None

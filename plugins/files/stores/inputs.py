@@ -41,12 +41,8 @@ from plugins.files.stores.compression import (
     detect_codec,
     detect_codec_by_content,
 )
-from plugins.files.stores.zstd import open_zstd_reader, open_zstd_writer
+from plugins.files.stores.zstd import list_zstd_errors, open_zstd_reader, open_zstd_writer
 
-CORRUPTION_ERRORS = (
-    EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError,
-)  # fmt: skip
-"""What the standard library raises for damaged or encrypted content. For bz2 it raises OSError."""
 DECOMPRESSORS: dict[Compression, Callable[[IO[bytes]], Any]] = {
     "gzip": gzip.open,
     "bz2": bz2.open,
@@ -535,11 +531,19 @@ def build_file_changed_error(name: str, change: str) -> Permanent:
     return Permanent(f"{name}: {change}; {Phrase('resubmit')}", code="source-changed")
 
 
+def list_read_errors(*others: type[Exception]) -> tuple[type[Exception], ...]:
+    """List what the system and the codecs raise for an unreadable, damaged or encrypted file, and the `others`."""
+    return (
+        OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError,
+        *list_zstd_errors(), *others,
+    )  # fmt: skip
+
+
 @contextlib.contextmanager
 def translate_read_errors(name: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, *CORRUPTION_ERRORS) as error:
+    except list_read_errors() as error:
         raise translate_read_error(name, error) from error
 
 

@@ -17,22 +17,18 @@ def open_range_reader(size: int, fetch: FetchRange) -> IO[bytes]:
     return cast("IO[bytes]", RangeReader(size, fetch))
 
 
-class SeekableReader(io.RawIOBase):
-    """A file that can be read at any offset."""
+class SizedReader(io.RawIOBase):
+    """A file of a known size, in which `seek` only notes the offset of the next read."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._offset = 0
 
     def readable(self) -> bool:
         return True
 
     def seekable(self) -> bool:
         return True
-
-
-class SizedReader(SeekableReader):
-    """A file of a known size, in which `seek` only notes the offset of the next read."""
-
-    def __init__(self, size: int) -> None:
-        self._size = size
-        self._offset = 0
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
         self._offset = max({io.SEEK_SET: 0, io.SEEK_CUR: self._offset, io.SEEK_END: self._size}[whence] + offset, 0)

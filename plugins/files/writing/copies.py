@@ -8,7 +8,7 @@ from typing import IO
 from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Retryable
 from plugins.files.stores.compression import SUFFIXES
-from plugins.files.stores.inputs import CORRUPTION_ERRORS, DECOMPRESSORS
+from plugins.files.stores.inputs import DECOMPRESSORS, list_read_errors
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.log import is_current_version, read_log
 
@@ -49,7 +49,7 @@ class PublishedFiles:
     def explain_errors(self, name: str) -> Iterator[None]:
         try:
             yield
-        except (ValueError, OSError, *CORRUPTION_ERRORS) as error:
+        except list_read_errors(ValueError) as error:
             self._require_same_result()
             raise Permanent(
                 f"{self._path}: the published file {name} cannot be read ({error})",

@@ -71,13 +71,21 @@ async def test_all_frames_are_read_in_shards(tmp_path: Path) -> None:
     assert [int(record["id"]) for record in records] == list(range(1, 60001))
 
 
-def test_zstd_reads_what_is_written(tmp_path: Path) -> None:
-    data = random.Random(1).randbytes(100_000) * 9
+@pytest.mark.parametrize("damage", ["printf X | dd of=x.csv.zst bs=1 seek=5000 conv=notrunc", "echo more >> x.csv.zst"])
+async def test_a_damaged_zstd_file_is_an_error(tmp_path: Path, damage: str) -> None:
+    run_shell(tmp_path, f"(echo id; seq 50000) | zstd > x.csv.zst; {damage}")
+    with pytest.raises(Permanent, match="damaged"):
+        await collect_run(CsvSource, CsvOptions(path="x.csv.zst"), tmp_path)
+
+
+@pytest.mark.parametrize("blocks", [0, 9])
+def test_zstd_reads_what_is_written(tmp_path: Path, blocks: int) -> None:
+    block = random.Random(1).randbytes(100_000)
     with (tmp_path / "x.zst").open("wb") as file:
         with open_zstd_writer(file) as packed:
-            packed.write(data)
+            packed.writelines([block] * blocks)
         assert not file.closed
-    assert run_shell(tmp_path, "zstd -dc x.zst") == data
+    assert run_shell(tmp_path, "zstd -dc x.zst") == block * blocks
 
 
 @pytest.mark.parametrize(("size", "count"), [(1 << 32, 1), (0, 2000)])
