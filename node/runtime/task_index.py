@@ -7,10 +7,12 @@ next to no work. Searches are generators that yield None wherever other work may
 import asyncio
 import math
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Container, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TypeVar
+
+from cachetools import LRUCache
 
 from collect_node.grouping import sum_pairs
 from node.core.scheduling.queue import BacklogItem, BulkGroup
@@ -73,9 +75,10 @@ class TaskIndex:
         """Slot -> its submissions in memory."""
         self._sorted: dict[int, list[IndexEntry]] = {}
         """The same, sorted by id. A slot is absent if a submission has come or gone since."""
-        self._archived: OrderedDict[tuple[int, str], tuple[SubmissionRows, int]] = OrderedDict()
+        self._archived = LRUCache[tuple[int, str], tuple[SubmissionRows, int]](
+            MAX_CACHED_ARCHIVE_ITEMS, getsizeof=lambda entry: entry[1]
+        )
         """The rows that were last read from the archive, with what each counts towards `MAX_CACHED_ARCHIVE_ITEMS`."""
-        self._cached_items = 0
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._forget_submissions)
@@ -121,8 +124,7 @@ class TaskIndex:
                     entry.rows.mark_changed(entry.rows.rows)
 
     def _forget_archived(self, slot: int, submission: str) -> None:
-        _, items = self._archived.pop((slot, submission), (None, 0))
-        self._cached_items -= items
+        self._archived.pop((slot, submission), None)
 
     # ---- submissions
 
@@ -152,7 +154,6 @@ class TaskIndex:
                     continue
                 entry = IndexEntry(slot, row.submission, row.tenant, row.name, row.batch, row.ended_ms)
                 if (slot, row.submission) in self._archived:
-                    self._archived.move_to_end((slot, row.submission))
                     entry.rows, _ = self._archived[slot, row.submission]
                 yield entry
 
@@ -194,10 +195,8 @@ class TaskIndex:
 
     def _cache_archived_rows(self, rows: SubmissionRows, items: int) -> None:
         self._forget_archived(rows.slot, rows.submission)
-        self._archived[rows.slot, rows.submission] = rows, items
-        self._cached_items += items
-        while self._cached_items > MAX_CACHED_ARCHIVE_ITEMS:
-            self._forget_archived(*next(iter(self._archived)))
+        if items <= self._archived.maxsize:
+            self._archived[rows.slot, rows.submission] = rows, items
 
     def rank_tasks(self, rows: SubmissionRows, key: str) -> Generator[None, None, Ranking]:
         """Group the tasks of a submission by their value for a sort key."""

@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
+from cachetools import FIFOCache
 from yarl import URL
 
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
@@ -33,7 +34,7 @@ from plugins.http.lists import choose_records
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import UsualStatus
 from plugins.http.paging import PageState, Paginator
-from plugins.http.probing import Finding, Sample
+from plugins.http.probing import MAX_FINDINGS, Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, split_items
 from plugins.http.request import HttpRequest, describe_url
 from plugins.http.selector import Selector
@@ -83,7 +84,9 @@ class EndpointReader:
         self._home = home
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
         shared = {} if client.context.shared is None else client.context.shared
-        self.choices = Choices(endpoint, client.context.warn, shared.setdefault(Finding, {}))
+        if Finding not in shared:
+            shared[Finding] = FIFOCache(MAX_FINDINGS)
+        self.choices = Choices(endpoint, client.context.warn, shared[Finding])
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
         self._has_repeated_probe = False

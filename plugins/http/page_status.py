@@ -10,12 +10,12 @@ import asyncio
 import json
 import re
 import time
-from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import PluginContext
@@ -131,10 +131,9 @@ class UsualStatus:
         self._memory = _Memory()
 
         if self._key and context.internal.has_siblings and context.shared is not None:
-            memories: OrderedDict[str, _Memory] = context.shared.setdefault(UsualStatus, OrderedDict())
-            self._memory = memories.setdefault(self._key, self._memory)
-            if len(memories) > MAX_REMEMBERED_APIS:
-                memories.popitem(last=False)
+            if UsualStatus not in context.shared:
+                context.shared[UsualStatus] = FIFOCache(MAX_REMEMBERED_APIS)
+            self._memory = context.shared[UsualStatus].setdefault(self._key, self._memory)
 
     async def record_page(self, document: Any) -> None:
         """Remember the code of a response that has rows."""

@@ -17,6 +17,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import NamedTuple
 
+from cachetools import FIFOCache
+
 from plugins.http.conventions import Convention
 from plugins.http.envelope import Envelope
 from plugins.http.fetch import HttpResponse
@@ -59,7 +61,7 @@ class Finding(NamedTuple):
     ignored: tuple[tuple[str, str], ...] = ()
 
 
-Findings = dict[Hashable, Finding]
+Findings = FIFOCache[Hashable, Finding]
 
 
 class Prober:
@@ -90,9 +92,6 @@ class Prober:
             findings.setdefault(key, Finding(ignored=tuple(self._sent_numbers)))
         else:  # the server knows one of the parameters, even if it seems to ignore them for another list
             findings[key] = Finding(earlier.convention)
-
-        if len(findings) > MAX_FINDINGS:
-            del findings[next(iter(findings))]
         return proof
 
     async def _confirm_ignored(self, numbers: Sequence[tuple[str, str]]) -> bool:

@@ -19,6 +19,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from urllib.parse import quote_plus
 
 import msgspec
+from cachetools import FIFOCache
 from yarl import URL
 
 from collect_node._plugin.context import Rotation, Successor
@@ -183,7 +184,7 @@ class AuthSession:
         self._key = msgspec.json.encode(auth).decode()
         self._digest = hashlib.blake2b(self._key.encode(), digest_size=16).digest()
         self._memory = _MemoryRotation()
-        self._futile_at: dict[LoginRefusal, float] = {}
+        self._futile_at: FIFOCache[LoginRefusal, float] = FIFOCache(MAX_FUTILE_REFUSALS)
         """When a new login has last failed to help against each answer."""
 
     @property
@@ -203,8 +204,6 @@ class AuthSession:
 
     def record_futile_renewal(self, refusal: LoginRefusal) -> None:
         """Record that a new token has got the same answer as the old one."""
-        if len(self._futile_at) >= MAX_FUTILE_REFUSALS:
-            self._futile_at.clear()
         self._futile_at[refusal] = self._clock()
 
     async def get_credentials(
@@ -370,7 +369,7 @@ class AuthSession:
         return str(token)
 
 
-_sessions: dict[tuple[bytes, object], AuthSession] = {}
+_sessions = FIFOCache[tuple[bytes, object], AuthSession](MAX_SESSIONS)
 
 
 def get_auth_session(auth: Auth, context: PluginContext) -> AuthSession:
@@ -380,8 +379,6 @@ def get_auth_session(auth: Auth, context: PluginContext) -> AuthSession:
     """
     key = msgspec.json.encode(auth), context.network if context.isolated else None
     if key not in _sessions:
-        while len(_sessions) >= MAX_SESSIONS:
-            del _sessions[next(iter(_sessions))]
         _sessions[key] = AuthSession(auth, context.clock)
     return _sessions[key]
 

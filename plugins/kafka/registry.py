@@ -5,6 +5,7 @@ import json
 from typing import Annotated, Any, NamedTuple
 from urllib.parse import quote
 
+from cachetools import FIFOCache
 from yarl import URL
 
 from collect_node._plugin.options import InvalidOption, about, check_url, require_package
@@ -84,7 +85,7 @@ class SchemaRegistry:
         options: RegistryOptions = context.options
         self.url = options.registry_url.rstrip("/")
         self._client = HttpClient(context, options.registry_auth)
-        self._schemas: dict[bytes, RegisteredSchema | str] = {}
+        self._schemas = FIFOCache[bytes, RegisteredSchema | str](MAX_SCHEMAS)
         """The header of a message -> its schema, or why there is none."""
 
     async def find_schema(self, message: bytes) -> RegisteredSchema:
@@ -92,11 +93,12 @@ class SchemaRegistry:
         if not self.url:
             raise UnreadableMessage(NO_REGISTRY)
         header = message[:HEADER_BYTES]
-        if header not in self._schemas:
-            if len(self._schemas) >= MAX_SCHEMAS:
-                self._schemas.clear()
-            self._schemas[header] = await self._fetch_schema(int.from_bytes(header))
-        schema = self._schemas[header]
+        try:
+            schema = self._schemas[header]
+        except KeyError:
+            schema = None
+        if schema is None:
+            schema = self._schemas[header] = await self._fetch_schema(int.from_bytes(header))
         if isinstance(schema, str):
             raise UnreadableMessage(schema)
         return schema

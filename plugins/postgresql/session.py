@@ -15,6 +15,8 @@ import secrets
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any
 
+from cachetools import FIFOCache
+
 from collect_node._plugin.time_zones import OFFSET, normalize_zone
 from collect_node.plugin import Permanent
 from plugins.sql.database import Row
@@ -46,7 +48,8 @@ class ServerSession:
     """The result of `choose_lifted_timeouts` for the server."""
     variables: Variables | None = None
     """The settings that apply outside of transactions. None behind a pooler, and before `configure`."""
-    _prepared: dict[str, Any] = dataclasses.field(default_factory=dict)
+    _prepared: FIFOCache[str, Any] = dataclasses.field(default_factory=lambda: FIFOCache(MAX_PREPARED_STATEMENTS))
+    """The driver closes an evicted statement on the server."""
 
     async def configure(self, connection: Any, variables: Variables) -> None:
         """Apply the settings to the session, unless a pooler shares it with other clients."""
@@ -63,8 +66,6 @@ class ServerSession:
             return list(await connection.fetch(text, *values))
 
         if text not in self._prepared:
-            if len(self._prepared) >= MAX_PREPARED_STATEMENTS:
-                self._prepared.clear()  # the driver then closes them on the server
             self._prepared[text] = await connection.prepare(text, name=f"collect_{secrets.token_hex(8)}")
         return list(await self._prepared[text].fetch(*values))
 

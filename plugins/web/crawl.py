@@ -26,6 +26,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable,
 from typing import Any, NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from collect_node._plugin.context import NO_CACHE
 from collect_node._plugin.data import SelectorMatches
@@ -272,7 +273,7 @@ class _Crawl:
         self._entries: deque[_ItemEntry | tuple[str, CrawlResult]] = deque()
         """The items of the current page that are not taken yet, followed by its result."""
         self._details: dict[str, _Visit] = {}
-        self._shared_details: dict[str, Record] = {}
+        self._shared_details = FIFOCache[str, Record](MAX_SHARED_DETAILS)
         self._barren = Counter[str]()
         """A URL without its numbers -> how many such pages in a row had no new items."""
         self._lists: defaultdict[str, set[str]] = defaultdict(set)
@@ -517,8 +518,6 @@ class _Crawl:
             return Permanent(f"no selector of detail finds anything in {visit.url}")
         if not page.items:
             self._frontier.set_result(visit.url, _summarize_page(page))
-        if len(self._shared_details) >= MAX_SHARED_DETAILS:
-            del self._shared_details[next(iter(self._shared_details))]
         self._shared_details[entry.item.link or ""] = page.detail
         return page.detail
 

@@ -128,6 +128,9 @@ async def test_the_memory_drops_its_oldest_entries() -> None:
         await memory.put({name: b"1"})
     assert list(await memory.get("abc")) == ["a", "c"]
 
+    await memory.put({"a": bytes(3 * OVERHEAD)})  # it does not fit, and the earlier value is out of date
+    assert list(await memory.get("abc")) == ["c"]
+
 
 def test_the_disk_drops_its_oldest_entries_and_replaces_a_damaged_file(tmp_path: Path) -> None:
     file = tmp_path / "cache.db"

@@ -14,6 +14,7 @@ it uses up no attempt, so a probe never fails a run.
 
 from collections.abc import Sequence
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from collect_node._plugin.faults import Fault
@@ -45,7 +46,7 @@ class HostAvoidance:
     """
 
     def __init__(self, scheduler: SchedulerState, own_endpoints: FailingEndpoints) -> None:
-        self.recent: dict[TaskKey, LiveTask] = {}
+        self.recent = FIFOCache[TaskKey, LiveTask](MAX_RECENT_TASKS)
         self._scheduler = scheduler
         self._own_endpoints = own_endpoints
         self._announced: dict[NodeId, dict[int, tuple[float, float]]] = {}
@@ -92,7 +93,7 @@ class HostAvoidance:
 
         run.facts_dirty |= run.host_failures != before
         if run.host_failures:
-            self._remember_task(task)
+            self.recent[task.id] = task
 
     def _record_failure(self, run: LiveRun, node: NodeId, report: JobReport, fault: Fault) -> None:
         host = self._scheduler.get_node_name(node)
@@ -145,12 +146,6 @@ class HostAvoidance:
         if kind == JobKind.PUBLISH and failure.kind != JobKind.PUBLISH:
             return False
         return failure.at_ms <= started_ms + 1 or self._is_in_future(failure.at_ms)  # 1 ms for rounding
-
-    def _remember_task(self, task: LiveTask) -> None:
-        self.recent.pop(task.id, None)
-        self.recent[task.id] = task
-        if len(self.recent) > MAX_RECENT_TASKS:
-            del self.recent[next(iter(self.recent))]
 
     # ---- choosing
 

@@ -5,6 +5,8 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from cachetools import FIFOCache
+
 from collect_node._plugin.context import Metrics, Network, Program
 from collect_node.platform import find_isolation_problem
 from collect_node.plugin import Permanent, Retryable
@@ -19,7 +21,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandbox, Sandboxes
 from node.execution.host.secrets import Secrets
-from node.execution.host.shared_rate import KeyClient
+from node.execution.host.shared_rate import MAX_KEY_CLIENTS, KeyClient
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
 from plugins.http.session import SessionPool
@@ -75,7 +77,7 @@ class PluginHost:
     network: Network | None = None
     ask: Ask | None = None
     create_targets_source: Callable[[Any], OneResultSource] | None = None
-    key_clients: dict[str, KeyClient] = field(default_factory=dict)
+    key_clients: FIFOCache[str, KeyClient] = field(default_factory=lambda: FIFOCache(MAX_KEY_CLIENTS))
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)
     code: CodeStore = field(default_factory=CodeStore)

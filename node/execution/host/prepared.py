@@ -10,11 +10,11 @@ Invariant: tenants share no part, and a job changes none.
 
 import secrets
 import uuid
-from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 import msgspec
+from cachetools import LRUCache
 
 from collect_node.schema.spec import TaskSpec
 from node.execution.host.binding import TaskNames
@@ -53,43 +53,37 @@ class PreparedConnection:
         return name
 
 
-class _LruCache(Generic[T]):
-    def __init__(self) -> None:
-        self._values = OrderedDict[Hashable, T]()
-
-    def ensure_value(self, key: Hashable, build: Callable[[], T]) -> T:
-        if key in self._values:
-            self._values.move_to_end(key)
-            return self._values[key]
-
-        value = self._values[key] = build()
-        if len(self._values) > MAX_PARTS:
-            self._values.popitem(last=False)
-        return value
+def _ensure_part(parts: LRUCache[Hashable, T], key: Hashable, build: Callable[[], T]) -> T:
+    try:
+        return parts[key]
+    except KeyError:
+        pass
+    part = parts[key] = build()
+    return part
 
 
 class PreparedParts:
     """Caches the prepared connections, salts and field names that the jobs of one process have used most recently."""
 
     def __init__(self) -> None:
-        self._connections = _LruCache[PreparedConnection]()
-        self._names = _LruCache[TaskNames]()
-        self._salts = _LruCache[str]()
+        self._connections = LRUCache[Hashable, PreparedConnection](MAX_PARTS)
+        self._names = LRUCache[Hashable, TaskNames](MAX_PARTS)
+        self._salts = LRUCache[Hashable, str](MAX_PARTS)
 
     def ensure_connection(self, tenant: str, connection: connections.Connection) -> PreparedConnection:
         key = tenant, msgspec.json.encode(connection)
-        return self._connections.ensure_value(key, lambda: PreparedConnection(connection))
+        return _ensure_part(self._connections, key, lambda: PreparedConnection(connection))
 
     def ensure_salt(self, tenant: str, secret: str) -> str:
         """Return the random salt with which the mask key in this secret is hashed to notice a change; see `mask_keys`.
 
         It is cached by the name of the secret, and does not depend on its value.
         """
-        return self._salts.ensure_value((tenant, secret), lambda: secrets.token_hex(8))
+        return _ensure_part(self._salts, (tenant, secret), lambda: secrets.token_hex(8))
 
     def ensure_names(self, tenant: str, spec: TaskSpec, registry: PluginRegistry) -> TaskNames:
         """Return the task's `TaskNames`, cached. Raises CollectError if a transform is unknown or invalid."""
         source = registry.get_source(spec.source["plugin"])
         # The sections are compared as text, because Python treats 1, 1.0 and true as equal.
         key = tenant, source, msgspec.json.encode((spec.transform, spec.streams, spec.sink))
-        return self._names.ensure_value(key, lambda: TaskNames(spec, registry))
+        return _ensure_part(self._names, key, lambda: TaskNames(spec, registry))

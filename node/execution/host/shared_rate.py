@@ -8,7 +8,7 @@ import contextlib
 import dataclasses
 import math
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -150,13 +150,13 @@ class KeyClient:
         return answered_at + self._clock_offset
 
 
-def ensure_key_client(clients: dict[str, KeyClient], ask: Ask, key: str) -> KeyClient:
-    """Return the client of a rate key from `clients`, or add a new one. Too many clients evict the oldest."""
-    if key not in clients:
-        if len(clients) >= MAX_KEY_CLIENTS:
-            del clients[next(iter(clients))]
-        clients[key] = KeyClient(ask, key)
-    return clients[key]
+def ensure_key_client(clients: MutableMapping[str, KeyClient], ask: Ask, key: str) -> KeyClient:
+    """Return the client of a rate key from `clients`, or add a new one."""
+    try:
+        return clients[key]
+    except KeyError:
+        client = clients[key] = KeyClient(ask, key)
+        return client
 
 
 @dataclasses.dataclass

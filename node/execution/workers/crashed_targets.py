@@ -9,6 +9,7 @@ Each node does that for itself, and only for the current run of a task. So a ret
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from node.core.protocol.jobs import Job, JobKey
@@ -39,7 +40,7 @@ class _Findings:
 
 class CrashedTargets:
     def __init__(self) -> None:
-        self._by_task: dict[str, _Findings] = {}
+        self._by_task = FIFOCache[str, _Findings](MAX_TASKS)
 
     def add_hints(self, job: Job) -> Job:
         """Return the job with hints that name the targets of its run that have crashed a worker, or may have."""
@@ -70,10 +71,8 @@ class CrashedTargets:
         return culprits <= MAX_CULPRITS and findings.crashes <= CRASHES_PER_CULPRIT * (culprits + 1)
 
     def _ensure_findings(self, job: JobKey) -> _Findings:
-        findings = self._by_task.pop(job.task, None)
+        findings = self._by_task.get(job.task)
         if findings is None or findings.run != job.run:
             findings = _Findings(job.run)
         self._by_task[job.task] = findings
-        if len(self._by_task) > MAX_TASKS:
-            del self._by_task[next(iter(self._by_task))]
         return findings

@@ -12,10 +12,11 @@ import asyncio
 import random
 import time
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 import zmq
+from cachetools import FIFOCache
 
 from gossip.identity import NodeId
 
@@ -150,7 +151,9 @@ class Backoff(Generic[Key]):
     limit: float
     rng: random.Random
     cap: int = 4096
-    _waits: dict[Key, tuple[float, float]] = field(default_factory=dict)  # delay, until
+
+    def __post_init__(self) -> None:
+        self._waits = FIFOCache[Key, tuple[float, float]](self.cap)  # delay, until
 
     def is_ready(self, key: Key, now: float) -> bool:
         """Check whether to try now. True for a key that has not failed."""
@@ -158,10 +161,8 @@ class Backoff(Generic[Key]):
 
     def record_failure(self, key: Key, now: float) -> float:
         """Record a failure. Returns the seconds until the next attempt."""
-        delay = min(self.limit, self._waits.pop(key, (self.first / 2, 0.0))[0] * 2)
+        delay = min(self.limit, self._waits.get(key, (self.first / 2, 0.0))[0] * 2)
         pause = delay * self.rng.uniform(0.5, 1.0)
-        if len(self._waits) >= self.cap:
-            del self._waits[next(iter(self._waits))]
         self._waits[key] = (delay, now + pause)
         return pause
 

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from cachetools import FIFOCache
+
 from node.logs import get_logger
 
 REFRESH_INTERVAL = 5.0
@@ -52,7 +54,7 @@ class NameCache:
     """Keeps the last IPv4 addresses of each name, also while the name does not resolve. Any thread may use it."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, _Entry] = {}
+        self._entries = FIFOCache[str, _Entry](MAX_NAMES)
         self._lock = threading.Lock()
 
     def get_addresses(self, name: str) -> tuple[str, ...]:
@@ -60,8 +62,6 @@ class NameCache:
         with self._lock:
             entry = self._entries.get(name)
             if entry is None:
-                if len(self._entries) >= MAX_NAMES:
-                    del self._entries[next(iter(self._entries))]
                 entry = self._entries[name] = _Entry()
             if time.monotonic() >= entry.refresh_at:
                 entry.refresh_at = math.inf

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from typing import NamedTuple
 
+from cachetools import FIFOCache
 from msgspec.structs import replace
 
 from collect_node._plugin.changes import ChangePosition
@@ -59,7 +60,7 @@ class PluginAlerts:
     def __init__(self, host: ServiceHost, find_task: Callable[[TaskId], LiveTask | None]) -> None:
         self._host = host
         self._find_task = find_task
-        self._by_tenant: dict[str, dict[tuple[str, str], RaisedAlert]] = {}
+        self._by_tenant: dict[str, FIFOCache[tuple[str, str], RaisedAlert]] = {}
         """Tenant -> (task, cause) -> the alert."""
 
     @handles
@@ -87,7 +88,7 @@ class PluginAlerts:
 
     @handles
     async def _keep_alert(self, call: KeepAlert) -> None:
-        entries = self._by_tenant.setdefault(call.tenant, {})
+        entries = self._by_tenant.setdefault(call.tenant, FIFOCache(MAX_SYMPTOMS))
         task = call.task
         cause = normalize_error(call.text)
         example = AlertExample(call.name or task, call.text, task, fault=Fault(host=call.fault.host))
@@ -97,8 +98,6 @@ class PluginAlerts:
         entries.pop(key, None)
         if call.end != "now":
             entries[key] = RaisedAlert(symptom, table, read_boottime(), read_wall_ms(), call.end)
-        if len(entries) > MAX_SYMPTOMS:
-            del entries[next(iter(entries))]
 
     def forget_tenant(self, tenant: str) -> None:
         self._by_tenant.pop(tenant, None)

@@ -18,6 +18,7 @@ import itertools
 import lzma
 import os
 import re
+import threading
 import zipfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -26,6 +27,7 @@ from pathlib import PurePosixPath
 from typing import IO, Any, Protocol
 
 import msgspec
+from cachetools import FIFOCache
 
 from collect_node._plugin.context import Roots
 from collect_node._plugin.options import InvalidOption
@@ -465,20 +467,21 @@ def _choose_members(members: list[Member], options: InputOptions, name: str) -> 
     return chosen
 
 
-_name_cache: dict[tuple[str, InputOptions], dict[str, str]] = {}
+MAX_CACHED_PATHS = 4
+_name_cache = FIFOCache[tuple[str, InputOptions], dict[str, str]](MAX_CACHED_PATHS)
 """A cache for the latest paths with wildcards: `version_id` -> name of the file. Without it each shard would inspect
 all files: with ten thousand small files that takes hours.
 """
-MAX_CACHED_PATHS = 4
+_name_lock = threading.Lock()
 
 
 def find_input(location: FileLocation, key: str, options: InputOptions, version_id: str) -> InputFile | None:
     """Find the file with this `version_id`, or None. Raises as `list_inputs` does. `key`: identifies the location."""
-    if isinstance(location, LocalFiles) and version_id not in _name_cache.get((key, options), {}):
+    if isinstance(location, LocalFiles) and version_id not in _get_cached_names(key, options):
         # The name alone gives the id of a plain file, so the other files need not be opened.
         _cache_names(key, options, {_hash_version(name, ""): name for name in location.match_names()})
 
-    if (name := _name_cache.get((key, options), {}).get(version_id)) is not None:
+    if (name := _get_cached_names(key, options).get(version_id)) is not None:
         with contextlib.suppress(CollectError):  # the file may be gone; then look at all files
             file = location.find_file(name)
             if file is not None:
@@ -491,11 +494,14 @@ def find_input(location: FileLocation, key: str, options: InputOptions, version_
     return next((input_file for input_file in inputs if input_file.version_id == version_id), None)
 
 
+def _get_cached_names(key: str, options: InputOptions) -> dict[str, str]:
+    with _name_lock:
+        return _name_cache.get((key, options), {})
+
+
 def _cache_names(key: str, options: InputOptions, names: dict[str, str]) -> None:
-    _name_cache.pop((key, options), None)
-    while len(_name_cache) >= MAX_CACHED_PATHS:
-        del _name_cache[next(iter(_name_cache))]
-    _name_cache[key, options] = names
+    with _name_lock:
+        _name_cache[key, options] = names
 
 
 def has_partial_line(input_file: InputFile, end: int | None) -> bool:

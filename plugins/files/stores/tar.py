@@ -14,6 +14,8 @@ import zlib
 from collections.abc import Callable, Hashable, Iterator
 from typing import IO, Any, Self
 
+from cachetools import FIFOCache, cached
+
 from plugins.files.stores.compression import Member
 from plugins.files.stores.ranged import SizedReader
 
@@ -25,24 +27,17 @@ OpenArchive = Callable[[], contextlib.AbstractContextManager[IO[bytes]]]
 """Opens the decompressed bytes of an archive."""
 
 
-_lock = threading.Lock()
-_members: dict[Hashable, list[Member]] = {}
 _window: list[tuple[Hashable, int, bytes]] = [(None, 0, b"")]
 
 
-def list_tar_members(key: Hashable, open_archive: OpenArchive) -> list[Member]:
+@cached(FIFOCache(MAX_CACHED_ARCHIVES), key=lambda key, _: key, lock=threading.Lock())
+def list_tar_members(key: Hashable, open_archive: OpenArchive, /) -> list[Member]:  # noqa: ARG001 -- for the cache
     """List the files of an archive. `key` identifies its content. Raises EOFError if it is damaged or truncated."""
-    if (members := _members.get(key)) is None:
-        try:
-            with open_archive() as stream:
-                members = _scan_archive(stream)
-        except tarfile.TarError as error:  # callers need not import tarfile
-            raise EOFError(str(error)) from error
-        with _lock:
-            _members[key] = members
-            if len(_members) > MAX_CACHED_ARCHIVES:
-                del _members[next(iter(_members))]
-    return members
+    try:
+        with open_archive() as stream:
+            return _scan_archive(stream)
+    except tarfile.TarError as error:  # callers need not import tarfile
+        raise EOFError(str(error)) from error
 
 
 class _Header(tarfile.TarInfo):

@@ -17,12 +17,13 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator, Coroutine, Hashable, Mapping
+from collections.abc import AsyncIterator, Coroutine, Hashable, Mapping, MutableMapping
 from email.utils import parsedate_to_datetime
 from http import HTTPStatus
 from typing import IO, Any, TypeVar
 
 import aiohttp
+from cachetools import FIFOCache
 from msgspec.structs import replace
 from yarl import URL
 
@@ -95,15 +96,15 @@ class WebFile(FileLocation):
         if is_small:
             shared[key] = self._info
             self._loop.call_later(SHARED_SECONDS, shared.pop, key, None)
-            if len(shared) > MAX_SHARED_FILES:
-                del shared[next(iter(shared))]
 
-    def _get_shared_files(self, request: CollectRequest) -> dict[Hashable, _FileInfo]:
+    def _get_shared_files(self, request: CollectRequest) -> MutableMapping[Hashable, _FileInfo]:
         context = self._context
         # In other modes, the plan notes which content has been read, so a shard must never get an older copy.
         if request.mode != "full" or context.shared is None or context.internal.load_time is None:
             return {}
-        files: dict[Hashable, _FileInfo] = context.shared.setdefault(WebFile, {})
+        if WebFile not in context.shared:
+            context.shared[WebFile] = FIFOCache(MAX_SHARED_FILES)
+        files: FIFOCache[Hashable, _FileInfo] = context.shared[WebFile]
         return files
 
     def list_files(self) -> list[StoredFile]:

@@ -2,7 +2,10 @@
 
 import hashlib
 import os
+import threading
 from typing import NamedTuple
+
+from cachetools import LRUCache
 
 from collect_node._plugin.context import Roots
 from collect_node._plugin.data import ExportPiece
@@ -28,8 +31,9 @@ class _CannotExport(Permanent):
     """An error whose code and text are meant for the user of an export."""
 
 
-_cache: dict[str, tuple[tuple[int, ...], _PartList]] = {}
-"""Folder -> the version of its manifest, and its parts. The most recently used folder comes last."""
+_cache = LRUCache[str, tuple[tuple[int, ...], _PartList]](MAX_CACHED_MANIFESTS)
+"""Folder -> the version of its manifest, and its parts."""
+_cache_lock = threading.Lock()
 
 
 def read_export_piece(
@@ -94,16 +98,16 @@ def _load_parts(store: FileStore, folder: str) -> _PartList:
         with store.open_file(MANIFEST_FILE) as file:
             status = os.fstat(file.fileno())
             version = status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size
-            cached = _cache.pop(folder, None)
+            with _cache_lock:
+                cached = _cache.get(folder)
             parts = cached[1] if cached is not None and cached[0] == version else None
             manifest = file.read() if parts is None else b""
     except (FileNotFoundError, NotADirectoryError):
         raise _CannotExport("nothing is published yet; wait for the run to succeed", code="not-published") from None
 
     parts = parts or _parse_manifest(store, manifest)
-    _cache[folder] = version, parts
-    if len(_cache) > MAX_CACHED_MANIFESTS:
-        del _cache[next(iter(_cache))]
+    with _cache_lock:
+        _cache[folder] = version, parts
     return parts
 
 

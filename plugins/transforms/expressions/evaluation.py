@@ -8,12 +8,14 @@ import contextlib
 import datetime as dt
 import functools
 import itertools
+import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
+from cachetools import FIFOCache, cached
 
 from collect_node._plugin import arrow, types
 from collect_node._plugin.times import format_interval
@@ -81,10 +83,6 @@ class _Query(NamedTuple):
     shared_items: tuple[str, ...]
 
 
-_bound_queries: dict[Hashable, _Query | str] = {}
-"""For all runs in the process. Binding takes several queries, and so costs a small task more than its rows do."""
-
-
 class Evaluator:
     """Evaluates expressions on rows. `inputs`: the fields that they read. `now`: the start of the run.
 
@@ -109,7 +107,7 @@ class Evaluator:
         self._time_zone = time_zone
         self._shared = shared
         self._are_conditions = are_conditions
-        self._queries: dict[Signature, _Query | str] = {}
+        self._queries: FIFOCache[Signature, _Query | str] = FIFOCache(MAX_SIGNATURES)
         """A text is the reason why the expressions do not bind."""
         self._parts = []
         if len(expressions) > 1 and not are_conditions:
@@ -275,8 +273,6 @@ class Evaluator:
 
     def _find_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
         if signature not in self._queries:
-            if len(self._queries) >= MAX_SIGNATURES:
-                self._queries.clear()
             query = self._bind_expressions(cursor, signature)
             if isinstance(query, str) and types.NULL in signature:
                 guesses = itertools.islice(self._iter_guesses(signature), _MAX_GUESSES)
@@ -426,14 +422,10 @@ class Evaluator:
         return ""
 
 
-def _ensure_query(key: Hashable, build: Callable[[], _Query | str]) -> _Query | str:
-    query = _bound_queries.get(key)
-    if query is None:
-        query = build()
-        if len(_bound_queries) >= MAX_SIGNATURES:
-            _bound_queries.clear()
-        _bound_queries[key] = query
-    return query
+@cached(FIFOCache(MAX_SIGNATURES), key=lambda key, _: key, lock=threading.Lock())
+def _ensure_query(_key: Hashable, build: Callable[[], _Query | str], /) -> _Query | str:
+    """Cache a query for all runs in the process. Binding takes several queries, which cost more than a few rows."""
+    return build()
 
 
 def _build_table(arrays: Sequence[Any], signature: Signature, count: int) -> pa.Table:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from cachetools import FIFOCache
 from yarl import URL
 
 from node.calls import Call, handles
@@ -74,8 +75,8 @@ class NearestRegions:
     def __init__(self, core: Core, rpc: Rpc) -> None:
         self._core = core
         self._rpc = rpc
-        self._known: dict[HostPort, tuple[str, float]] = {}
-        """The region, and until when it is valid. The oldest entries come first."""
+        self._known = FIFOCache[HostPort, tuple[str, float]](MAX_SERVERS)
+        """The region, and until when it is valid."""
         self._due: asyncio.Queue[HostPort] = asyncio.Queue()
 
     def get_region(self, server: HostPort) -> str:
@@ -93,10 +94,7 @@ class NearestRegions:
                 self._cache_region(server, await self._measure_regions(server))
 
     def _cache_region(self, server: HostPort, region: str) -> None:
-        self._known.pop(server, None)
         self._known[server] = region, self._core.now + MEASURE_INTERVAL
-        if len(self._known) > MAX_SERVERS:
-            del self._known[next(iter(self._known))]
 
     async def _measure_regions(self, server: HostPort) -> str:
         """Ask one ready node of each region, all at once."""

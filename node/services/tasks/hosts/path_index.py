@@ -5,12 +5,14 @@ The index is derived from the ledgers and never stored, so a deleted or moved ta
 
 import asyncio
 import itertools
-from collections import Counter, OrderedDict
+import math
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
 import msgspec
+from cachetools import TTLCache
 
 from gossip.identity import NodeId
 from node.calls import Call, handles
@@ -77,7 +79,7 @@ class PathIndex:
         self._heads: dict[int, dict[Writer, int]] = {}
         self._archived: dict[int, tuple[dict[tuple[str, str], int], set[str]]] = {}
         self._layout: object = None
-        self._reservations = OrderedDict[PathKey, tuple[NodeId, float]]()
+        self._reservations = TTLCache[PathKey, NodeId](math.inf, RESERVATION_TIME, timer=read_boottime)
         self._lock = asyncio.Lock()
 
     async def run(self) -> None:
@@ -89,15 +91,9 @@ class PathIndex:
 
     @handles
     async def _find_users(self, call: FindPathUsers) -> PathUsers:
-        reserved = [self._reserve_path(key, host) for key, host in call.reserve]
+        reserved = [self._reservations.setdefault(key, host) for key, host in call.reserve]
         await self._refresh()
         return PathUsers([list(self._iter_users(key)) for key in call.keys], reserved[0] if reserved else None)
-
-    def _reserve_path(self, key: PathKey, host: NodeId) -> NodeId:
-        now = read_boottime()
-        while self._reservations and next(iter(self._reservations.values()))[1] < now:
-            self._reservations.popitem(last=False)
-        return self._reservations.setdefault(key, (host, now + RESERVATION_TIME))[0]
 
     def _iter_users(self, key: PathKey) -> Iterator[PathUser]:
         for path in (key.path, *map(str, PurePosixPath(key.path).parents[:-1])):

@@ -219,8 +219,9 @@ async def test_a_plugin_cannot_change_the_options_of_the_next_job(worker: Worker
 async def test_the_least_recently_used_part_is_dropped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prepared, "MAX_PARTS", 2)
     spec = worker.load_plugins(worker.use_secret()).info.spec
+    parts = prepared.PreparedParts()
     a, b, second_a, _, third_a, second_b = (
-        worker.host.prepared.ensure_names(tenant, spec, worker.host.registry) for tenant in "abacab"
+        parts.ensure_names(tenant, spec, worker.host.registry) for tenant in "abacab"
     )
     assert a is second_a is third_a
     assert len({a, b, second_b}) == 3
