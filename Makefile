@@ -35,6 +35,7 @@ export PYTHONDONTWRITEBYTECODE =
 .PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
 .PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts prepare-newest
+.PHONY: old-data
 
 help:
 	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
@@ -226,6 +227,9 @@ sidecar-test: $(VENV)/ready
 
 upgrade-test install-test: %-test: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/tools/release.py -k test_$*
+
+old-data: $(VENV)/ready
+	$(BIN)/python -m tests.old_data.record $(or $(REVISION),$(error name the release, as in REVISION=v3.5.0))
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation
