@@ -8,10 +8,9 @@ so that other tasks start faster.
 import functools
 from typing import assert_never
 
-from collect_node.plugin import Permanent
+from collect_node.plugin import Permanent, Source
 from node.core.protocol.jobs import JobKind, JobReport
 from node.execution.host.job_info import JobInfo
-from node.execution.host.one_result import OneResultSource
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import handlers
 from node.execution.jobs.job import JobHandler, JobRun
@@ -33,7 +32,7 @@ async def handle_job(run: JobRun) -> JobReport:
         raise
 
 
-def create_targets_source(task: JobPlugins) -> OneResultSource:
+def create_targets_source(task: JobPlugins) -> Source:
     """Create the source of a task whose targets form one result. A process gives this function to its `PluginHost`."""
     from node.targets.one_result.source import TargetsSource
 

@@ -97,3 +97,7 @@ def build_parameter_error(name: str, message: str, *, value: str | None = None, 
     """Build the refusal of a query parameter or header."""
     item = ProblemItem(pointer="", message=f"{name}: {message}", value=value, allowed=allowed)
     return Refused(build_problem(400, "parameter", item.message, errors=[item], title="Invalid parameter"))
+
+
+class MessageTooLarge(ValueError):
+    """A message to another node is larger than its plane allows. This is the caller's fault; nothing was sent."""

@@ -22,7 +22,6 @@ from node.copy.change_events import choose_event_source
 from node.copy.files import detect_database_format, detect_lake_format, detect_member_format, hash_value
 from node.copy.folders import explain_folder, is_local_folder, list_table_folders, locate_manifest
 from node.copy.functions import add_functions, is_function_address
-from node.copy.headers import add_headers
 from node.copy.proxies import resolve_proxies
 from node.copy.samples import apply_limit
 from node.logins.local_connections import check_local_connection, find_connection
@@ -257,7 +256,11 @@ def build_task(
         _check_follow(task, arguments, address=sink_url)
 
     table, arguments = _route_tables(task, arguments, stem, address=sink_url)
-    secret_headers = add_headers(task, arguments.headers)
+    secret_headers = []
+    if arguments.headers:
+        from node.copy.headers import add_headers  # most copies start faster without it
+
+        secret_headers = add_headers(task, arguments.headers)
     _set_write_mode(sink, arguments)
     _set_cursor(task, arguments.incremental)
     if arguments.follow and not reads_offsets:  # `_choose_offset_mode` has given a queue a schedule instead

@@ -18,8 +18,6 @@ def add_headers(task: dict[str, Any], texts: Sequence[str]) -> list[str]:
 
     Returns the names of those whose values must become secrets.
     """
-    if not texts:
-        return []
     table = next((task[role] for role in ("source", "sink") if _sends_requests(task[role])), None)
     if table is None:
         raise UsageError("--header needs an http or https address as the source or the sink; leave it out")

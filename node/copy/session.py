@@ -55,7 +55,6 @@ from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.stream_patterns import is_stream_pattern
 from node.terminal.failures import INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.terminal.inputs import confirm_losses
-from node.terminal.spec_files import read_specs
 from node.tuning import tune_arrow
 from plugins.caller import CALLER, PRINTER
 from plugins.caller.registry import build_registry
@@ -324,6 +323,8 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
         if arguments.follow:
             remedy = "a source of changes keeps running with --set source.idle_timeout=never"
         raise UsageError(f"{name} says what to copy, so leave out {', '.join(options_given)}; {remedy}")
+
+    from node.terminal.spec_files import read_specs  # a copy between two addresses starts faster without it
 
     # Check all tasks of the file before the first one runs. A task with `sinks` has one job for each of them.
     jobs = []

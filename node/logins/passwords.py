@@ -5,7 +5,6 @@ commands use this module. A node never reads these variables and files for a tas
 """
 
 import base64
-import getpass
 import os
 import re
 import stat
@@ -179,6 +178,9 @@ def prompt_password(spec: ConnectionSpec) -> ConnectionSpec | None:
     takes_password = spec.proxy or bool(name_password_sources(spec.url))
     if match is None or not takes_password or not (sys.stdin.isatty() and sys.stderr.isatty()):
         return None
+
+    import getpass
+
     user = f"{unquote(match['user'])}@" if match["user"] else ""
     try:
         password = getpass.getpass(f"Password for {user}{match['server']}: ")
@@ -281,7 +283,7 @@ def _complete_postgresql(url: _Url, *, is_tunneled: bool) -> None:
 def _fill_postgresql_address(url: _Url) -> str:
     """Take the user, host, port and database from the query, the URL or the environment. Returns the database."""
     get = os.environ.get
-    url.user = url.pop_parameter("user") or url.user or get("PGUSER") or getpass.getuser()
+    url.user = url.pop_parameter("user") or url.user or get("PGUSER") or _read_user_name()
     url.host = url.pop_parameter("host") or url.host or get("PGHOST", "")
     url.port = url.pop_parameter("port") or url.port or get("PGPORT", "")
     database = url.pop_parameter("dbname") or unquote(url.path[1:]) or get("PGDATABASE") or url.user
@@ -330,7 +332,7 @@ def _complete_mysql(url: _Url, *, is_tunneled: bool) -> None:
         for name, value in groups.get(group, {}).items()
     }
 
-    url.user = url.pop_parameter("user") or url.user or saved.get("user") or getpass.getuser()
+    url.user = url.pop_parameter("user") or url.user or saved.get("user") or _read_user_name()
     if not url.host:
         url.host = saved.get("host") or get("MYSQL_HOST", "")
         url.port = url.port or saved.get("port") or get("MYSQL_TCP_PORT", "")
@@ -492,7 +494,7 @@ def _find_s3_options(given: dict[str, Any], *, needs_keys: bool) -> dict[str, An
 def _complete_sftp(spec: ConnectionSpec, match: re.Match[str]) -> ConnectionSpec:
     from node.logins.ssh import SSH_VARIABLE_WORDING, complete_sftp_login
 
-    user = unquote(match["user"] or "") or getpass.getuser()
+    user = unquote(match["user"] or "") or _read_user_name()
     password = spec.password or unquote(match["password"] or "")
     given = ({"password": password} if password else {}) | spec.options.get("sftp", {})
     url = f"sftp://{quote(user, safe='')}@{spec.url[match.start('server') :]}"
@@ -538,3 +540,9 @@ def _read_tls_files(paths: dict[str, str], given: TlsFiles | None) -> TlsFiles |
     wanted = {name: path for name, path in paths.items() if path and not present[name]}
     contents = {name: read_text_file(path, labels[name]) for name, path in wanted.items()}
     return replace(tls, **contents) if contents else given
+
+
+def _read_user_name() -> str:
+    import getpass  # a copy of files starts faster without it
+
+    return getpass.getuser()

@@ -14,7 +14,7 @@ from node.core.protocol.effects import Effect, Notice, RunJobs, SavePromises, Se
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.core.protocol.messages import BadMessage, ReplicaMessage, UnknownKind
 from node.logs import get_logger
-from node.mesh.transport.base import MessageTooLarge
+from node.problems import MessageTooLarge
 from node.runtime.calls import Rpc
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer

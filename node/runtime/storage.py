@@ -17,7 +17,6 @@ from state.replay import EnvelopeId, LogGap, LogReplayer
 from state.snapshot import StoredFact
 from state.storage.archive import REMEDY, Archive, ArchiveRow, CorruptData, Heads, decompress_facts
 from state.storage.archive_index import RowSearch
-from state.storage.check import salvage_archive
 from state.storage.cipher import PLAIN, Cipher
 from state.storage.log import Log, LogLocation, UnreadableStorage, rewrite_log
 from state.storage.log_files import list_log_files
@@ -45,7 +44,11 @@ class Storage:
         path = data / "archive.sqlite"
         if not (salvage or path_exists(path)) and list_log_files(self.folder):
             raise UnreadableStorage(f"{path} is missing; the log alone is not all that this node had. {REMEDY}")
-        dropped = salvage_archive(path) if salvage else []
+        dropped: list[int] | None = []
+        if salvage:
+            from state.storage.check import salvage_archive  # a copy starts faster without it
+
+            dropped = salvage_archive(path)
         if dropped != []:  # None stands for all slots
             log.error(
                 "a damaged part of the archive was put aside; replicas fill it in",

@@ -16,8 +16,6 @@ import re
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
-
 from collect_node.schema.spec import TaskSpec, is_instant
 from collect_node.schema.tasks import ForecastRange
 from node.spec.units import parse_duration
@@ -61,6 +59,9 @@ def check_schedule(schedule: str) -> None:
         raise ValueError(f"{schedule!r} is not {SCHEDULE_FORM}")
     if "?" in schedule:
         raise ValueError(f"{schedule!r} has a ? as in Quartz; write * for any day, and count Sunday as 0")
+
+    from cronsim import CronSim, CronSimError  # a copy starts faster without it
+
     try:
         next(CronSim(schedule, datetime(2000, 1, 1, tzinfo=UTC)))
     except CronSimError as error:
@@ -181,6 +182,8 @@ def find_first_start(spec: TaskSpec, now: datetime) -> datetime:
 
 
 def _find_next_in_cron(schedule: str, timezone: str, after: datetime) -> datetime:
+    from cronsim import CronSim
+
     check_schedule(schedule)
     # In a repeated hour the library returns the first of the two instants, which may be in the past.
     instants = (instant.astimezone(UTC) for instant in CronSim(schedule, after.astimezone(load_timezone(timezone))))

@@ -20,7 +20,6 @@ from node.clock import read_wall_ms
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
-from node.execution.host.one_result import OneResultSource
 from node.spec.due import DUE_MARK, DueError, fill_due, list_filled_texts
 from node.spec.effective import contains_placeholder, deletes_rows, require_sections
 from node.spec.masks import hides_values
@@ -78,6 +77,8 @@ class BufferStatus:
 def get_task_source(spec: TaskSpec, registry: PluginRegistry) -> type[Source]:
     """Return the class of a task's source. If its targets form one result, that is a wrapper of the named plugin."""
     if spec.has_one_result:
+        from node.execution.host.one_result import OneResultSource  # most copies start faster without it
+
         return OneResultSource
     return registry.get_source(spec.source["plugin"])
 

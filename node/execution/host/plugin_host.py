@@ -9,13 +9,12 @@ from cachetools import FIFOCache
 
 from collect_node._plugin.context import Metrics, Network, Program
 from collect_node.platform import find_isolation_problem
-from collect_node.plugin import Permanent, Retryable
+from collect_node.plugin import Permanent, Retryable, Source
 from node.calls import Ask
 from node.core.protocol.jobs import Job
 from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
-from node.execution.host.one_result import OneResultSource
 from node.execution.host.prepared import PreparedParts
 from node.execution.host.roots import FolderRoots
 from node.execution.host.running_targets import RunningTargets
@@ -76,7 +75,7 @@ class PluginHost:
     http: Callable[..., Any] | None = None
     network: Network | None = None
     ask: Ask | None = None
-    create_targets_source: Callable[[Any], OneResultSource] | None = None
+    create_targets_source: Callable[[Any], Source] | None = None
     key_clients: FIFOCache[str, KeyClient] = field(default_factory=lambda: FIFOCache(MAX_KEY_CLIENTS))
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)

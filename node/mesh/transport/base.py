@@ -44,10 +44,6 @@ class CannotBind(Exception):
     """A socket cannot listen on an address. The message names the address, the reason and the remedy."""
 
 
-class MessageTooLarge(ValueError):
-    """A payload is larger than the plane allows. This is the caller's fault; nothing was sent."""
-
-
 class Transport(Protocol):
     """One plane of one node. Used on one thread; any thread may read `bound_address`."""
 

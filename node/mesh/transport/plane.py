@@ -36,7 +36,6 @@ from node.mesh.transport.base import (
     MAX_CONTROL_BYTES,
     Backoff,
     CannotBind,
-    MessageTooLarge,
     OnMessage,
     SocketReader,
     SyncContext,
@@ -44,6 +43,7 @@ from node.mesh.transport.base import (
 )
 from node.mesh.transport.gate import MESH_ZAP_DOMAIN
 from node.mesh.transport.names import NODE_NAMES, is_host_name, is_numeric_host
+from node.problems import MessageTooLarge
 from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster
 

@@ -22,7 +22,7 @@ from tests.node.copy.conftest import COMMAND, read_result
 from tests.support.waiting import block_until
 
 MAX_MODULES = 950
-"""Imported by all processes of a tiny copy together, without numpy and pandas. Python 3.11 needs about 860."""
+"""Imported by all processes of a tiny copy together, without numpy and pandas."""
 UNUSED_PACKAGES = {
     "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
     "zeroconf",
