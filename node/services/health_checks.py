@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from node.calls import Call, FindReferenceTasks, ReferenceTask, handles
 from node.clock import read_wall_ms
 from node.core.protocol.jobs import HEALTH_CHECK
+from node.core.scheduling.circuit_breaker import CheckVerdict
 from node.core.scheduling.health_checks import (
     CHECK_TIMEOUT,
-    CheckVerdict,
     HealthCheck,
     judge_failed_check,
     sends_requests,

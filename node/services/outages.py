@@ -96,7 +96,7 @@ class OutageService(Service):
         confirmed = self._outages.list_confirmed()
         for outage in self._logged.keys() - confirmed:
             worked_ms = self._logged.pop(outage)
-            if outage.is_abandoned:
+            if outage.breaker.is_abandoned:
                 log.error("an outage has lasted too long, so its tasks fail", tenant=outage.tenant, cause=outage.cause)
             elif self._history.get_worked_ms(outage.key) > worked_ms:
                 log.info("an outage is over, and its tasks go on", tenant=outage.tenant, cause=outage.cause)
@@ -128,7 +128,7 @@ class OutageService(Service):
         """Ask about the servers that have never worked here. Repeat it after each probe: a peer may be back."""
         before = self._asked_at_probe
         unproven = (outage for key, outage in self._outages.closed.items() if not self._history.get_worked_ms(key))
-        self._asked_at_probe = {outage: outage.failed_probes for outage in unproven}
+        self._asked_at_probe = {outage: outage.breaker.failed_probes for outage in unproven}
         keys = [outage.key for outage, probes in self._asked_at_probe.items() if before.get(outage) != probes]
         if not keys:
             return

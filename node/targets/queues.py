@@ -2,13 +2,14 @@
 
 Each host has a queue, so a slow or dead one holds up no other. Retries go last.
 
-A list treats errors as a backlog of tasks does; see `node.core.scheduling.outages` and `health_checks`. If a host fails
-several times in a row, a target that has worked is read again as a health check:
+Each host has a `CircuitBreaker` and a `HealthMonitor`, as the servers of a backlog of tasks do; see
+`node.core.scheduling.circuit_breaker`. If a host fails several times in a row, a target that has worked is read again
+as a health check:
 
 - If the check works, the failing targets are bad, and spend their own attempts.
-- If it fails too, the host is closed. One target at a time then probes it, and spends no attempt. If the host stays
-  down for longer than `waiting` allows, its remaining targets fail without a request.
-- If there is nothing to repeat, the host is closed too. But a 500 or a 403 then proves little, so after the wait these
+- If it fails too, the circuit opens. One target at a time then probes the host, and spends no attempt. If the host
+  stays down for longer than `waiting` allows, its remaining targets fail without a request.
+- If there is nothing to repeat, the circuit opens too. But a 500 or a 403 then proves little, so after the wait these
   targets spend their own attempts.
 
 A failure that would end a target waits for the next check, unless the host has worked since that target first failed.
@@ -28,13 +29,13 @@ from pyroaring import BitMap
 
 from collect_node._plugin.errors import PROXY_FAILED
 from node.core.protocol.jobs import FailedReport
-from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure
-from node.core.scheduling.failure_streaks import MIN_STREAK
-from node.core.scheduling.health_checks import (
-    FAILURES_PER_CHECK,
-    MAX_POSTPONED_SECONDS,
-    PROBES_PER_CHECK,
+from node.core.scheduling.circuit_breaker import (
+    MIN_BACKOFF,
     CheckVerdict,
+    CircuitBreaker,
+    CircuitState,
+    HealthMonitor,
+    should_trip,
 )
 from node.core.scheduling.server_keys import classify_failure, may_be_bad_id
 from node.core.scheduling.timing import compute_retry_delay
@@ -42,17 +43,15 @@ from node.targets.moves import DEFAULT_ATTEMPTS
 from node.targets.waiting import WaitPolicy
 
 MIN_PROBES = 2
-"""Probes that must fail before any target fails without a request."""
+"""Probes that must fail before any target fails without a request.
+
+A backlog sends one more. In a list, each probe of a hanging host delays the rows of all others by a timeout.
+"""
 
 
-@dataclass(slots=True, eq=False)
-class _Outage:
-    """The state of a closed host. `has_failed_check`: a target that had worked now fails too."""
-
-    since: float
-    closure: KeyClosure = field(default_factory=KeyClosure)
-    failed_probes: int = 0
-    has_failed_check: bool = False
+def _create_host_breaker() -> CircuitBreaker:
+    """Create the breaker of a host. Its last pause is not cut short, as a list waits at least for its time limit."""
+    return CircuitBreaker(min_probes=MIN_PROBES, ends_on_time=False)
 
 
 @dataclass(slots=True, eq=False)
@@ -62,23 +61,23 @@ class _Host:
     Attributes:
         untried: The indexes of the targets that have had no attempt.
         due: The retries whose delay is over.
-        postponed: The attempts whose failure ends their target if the host turns out to be up.
+        breaker: Decides when a target probes the host during an outage, and when the host is given up.
+        monitor: Decides when the host is checked, and keeps the failed attempts that wait for a check.
         is_listed: Whether it is among the hosts that `take_attempt` looks at.
         has_worked: Whether a target has been read, in any shard.
         worked_at: When the last request began that has worked.
         reference: The index of the last target that has been read.
         streak: How many targets have failed since then, with an error that may be due to an outage.
         last_failure: The attempt that has last failed with such an error.
-        has_passed_check: Whether a health check has found it up, so that it has bad targets.
-        is_check_due: Whether a health check goes before its next target.
-        is_presumed_up: Whether only a failed check closes it, because waiting has not helped, or in a retry.
+        is_presumed_up: Whether only a failed check opens its circuit, as waiting has not helped, or in a retry.
         refusal: The error of all its remaining targets, once it is given up.
 
     """
 
     untried: deque[int]
     due: "deque[Attempt]" = field(default_factory=deque)
-    postponed: "list[Attempt]" = field(default_factory=list)
+    breaker: CircuitBreaker = field(default_factory=_create_host_breaker)
+    monitor: "HealthMonitor[Attempt]" = field(default_factory=HealthMonitor)
     running: int = 0
     is_listed: bool = False
     paused_until: float = -math.inf
@@ -87,11 +86,7 @@ class _Host:
     reference: int | None = None
     streak: int = 0
     last_failure: "Attempt | None" = None
-    has_passed_check: bool = False
-    is_check_due: bool = False
-    is_checking: bool = False
     is_presumed_up: bool = False
-    outage: _Outage | None = None
     refusal: FailedReport | None = None
 
     @property
@@ -105,7 +100,7 @@ class Attempt:
 
     Attributes:
         refusal: It fails with this error, without being read.
-        failure: The error of the previous attempt, which has ended at `failed_at`.
+        failure: The error of the previous attempt.
         first_failed_at: When the target has first failed with an error that may be due to an outage.
 
     """
@@ -118,7 +113,6 @@ class Attempt:
     started_at: float = 0.0
     throttled_since: float = math.inf
     failure: FailedReport | None = None
-    failed_at: float = math.inf
     first_failed_at: float = math.inf
 
 
@@ -136,7 +130,6 @@ class HostCheck:
     host: _Host
     reference: int | None
     failed: int
-    started_at: float
     has_worked_elsewhere: bool = False
 
 
@@ -175,7 +168,7 @@ class TargetQueues:
         self._serials = itertools.count()
 
         self._has_worked = False
-        self._proxy_outage: _Outage | None = None
+        self._proxy_breaker = CircuitBreaker(min_probes=MIN_PROBES, ends_on_time=True)
         self._paused_until = -math.inf
 
     @property
@@ -201,7 +194,8 @@ class TargetQueues:
         while self._ready or self._unstarted:
             host = self._choose_host()
             if attempt := self._take_check(host, now) or self._take_from_host(host, now):
-                attempt.started_at = now
+                if isinstance(attempt, Attempt):
+                    attempt.started_at = now
                 host.running += 1
                 self._list_host(host)
                 return attempt
@@ -228,18 +222,19 @@ class TargetQueues:
             self._ready.appendleft(host)
 
     def _take_check(self, host: _Host, now: float) -> HostCheck | None:
-        if host.is_checking or host.refusal is not None or host.last_failure is None:
+        monitor = host.monitor
+        if monitor.is_checking or host.refusal is not None or host.last_failure is None:
             return None
-        has_waited = bool(host.postponed) and now >= host.postponed[0].failed_at + MAX_POSTPONED_SECONDS
-        has_only_postponed = bool(host.postponed) and not (host.running or host.has_waiting_targets)
-        if not (host.is_check_due or has_waited or has_only_postponed):
+        is_due = host.breaker.is_check_due or monitor.has_many_failures or now >= monitor.postponed_until
+        has_only_postponed = bool(monitor.postponed) and not (host.running or host.has_waiting_targets)
+        if not (is_due or has_only_postponed):
             return None
-        if now < host.paused_until and host.outage is None:  # the host has asked to wait
+        if now < host.paused_until and host.breaker.is_closed:  # the host has asked to wait
             return None
 
-        host.is_check_due = False
-        host.is_checking = True
-        return HostCheck(host, host.reference, host.last_failure.index, now)
+        host.breaker.is_check_due = False
+        monitor.start_check(now)
+        return HostCheck(host, host.reference, host.last_failure.index)
 
     def _take_from_host(self, host: _Host, now: float) -> Attempt | None:
         if not host.has_waiting_targets:
@@ -251,20 +246,21 @@ class TargetQueues:
         if now < host.paused_until or host.running >= self._per_host:
             return None
 
-        if host.outage is None:
+        state = host.breaker.get_state(now)
+        if state is CircuitState.CLOSED:
             return Attempt(host.untried.popleft(), host) if host.untried else host.due.popleft()
-        if host.running:
+        if state is CircuitState.OPEN or host.running:
             return None
-        host.outage.closure.start_probe(now)
-        probe = self._choose_probe(host, host.outage)
+        host.breaker.start_probe(now)
+        probe = self._choose_probe(host)
         probe.is_probe = True
         return probe
 
-    def _choose_probe(self, host: _Host, outage: _Outage) -> Attempt:
+    def _choose_probe(self, host: _Host) -> Attempt:
         """Bad targets are often neighbours. So the last target probes first, and after it random ones."""
         if not host.untried:
             return host.due.popleft()
-        if outage.failed_probes:
+        if host.breaker.failed_probes:
             host.untried.rotate(self._random.randrange(len(host.untried)))
         return Attempt(host.untried.pop(), host)
 
@@ -272,7 +268,8 @@ class TargetQueues:
 
     def record_success(self, attempt: Attempt) -> None:
         self._has_worked = True
-        self._proxy_outage = None
+        if not self._proxy_breaker.is_closed:
+            self._proxy_breaker.close()
         attempt.host.reference = attempt.index
         attempt.host.is_presumed_up = self._is_retry
         self._record_working_request(attempt.host, attempt.started_at)
@@ -289,7 +286,8 @@ class TargetQueues:
             is_queued = self._record_request_to_wait(attempt, failure, now)
         elif classify_failure(failure) is None:  # the host has answered, so it is up
             attempt.host.streak = 0
-            self._open_host(attempt.host)
+            attempt.host.monitor.failures = 0
+            self._close_circuit(attempt.host)
             is_queued = self._spend_attempt(attempt, failure, now)
         else:
             is_queued = self._record_host_failure(attempt, failure, now)
@@ -306,7 +304,7 @@ class TargetQueues:
         `retry_at`: when its target is tried again; None if it has ended.
         """
         attempt.is_probe = False
-        self._open_host(attempt.host)
+        self._close_circuit(attempt.host)
         self._end_request(attempt.host)
         if retry_at is None:
             self.open_targets -= 1
@@ -314,17 +312,23 @@ class TargetQueues:
             self._set_timer(retry_at, attempt.host, attempt)
 
     def record_verdict(self, check: HostCheck, verdict: CheckVerdict, now: float) -> None:
-        """Open or close the host as the result of its health check says, and settle its postponed failures."""
+        """Open or close the circuit as the result of a health check says, and settle the postponed failures."""
         host = check.host
-        host.is_checking = False
+        monitor = host.monitor
         host.has_worked |= check.has_worked_elsewhere
-        has_worked_since = host.worked_at >= check.started_at
-        if verdict is CheckVerdict.UP:
-            host.has_passed_check = True
-            self._record_working_request(host, check.started_at)
-        elif not has_worked_since:
-            self._consider_outage(host, now, has_failed_check=verdict is CheckVerdict.DOWN)
         self._end_request(host)
+
+        if verdict is CheckVerdict.UP:
+            self._record_working_request(host, monitor.started_at)
+        elif host.worked_at >= monitor.started_at:  # a later request has worked, so the verdict is out of date
+            monitor.is_checking = False
+            return
+        else:
+            self._consider_outage(host, now, has_failed_check=verdict is CheckVerdict.DOWN)
+
+        settled = monitor.record_verdict(verdict, suspects_outage=not host.breaker.is_closed)
+        self._confirm_failures(host, settled.final)
+        host.due += settled.retried
 
     def _end_request(self, host: _Host) -> None:
         host.running -= 1
@@ -355,21 +359,21 @@ class TargetQueues:
 
         The failure costs no attempt, because the request has not reached its server.
         """
-        if self._proxy_outage is None:
-            self._proxy_outage = _Outage(now)
-        outage = self._proxy_outage
+        breaker = self._proxy_breaker
         waits = self._waits._replace(hosts=1)
         time_limit = waits.compute_time_limit(failure, has_worked=self._has_worked, may_be_bad_ids=False)
-        time_left = outage.since + time_limit - now
-        if time_left <= 0:
+        if time_limit <= 0:  # as for a task with one attempt, whose proxy has never worked
             return False
 
-        if now >= self._paused_until:  # the requests that were under way together count once
-            outage.failed_probes += 1
-            outage.closure.close(outage.closure.start_probe(now), None, now)
-            self._paused_until = now + min(outage.closure.compute_wait(now), time_left)
-            if outage.failed_probes == MIN_PROBES and self._on_wait is not None:
-                self._on_wait(failure, time_left)
+        # The requests that are under way together count as one probe.
+        if breaker.get_state(now) is CircuitState.HALF_OPEN:
+            breaker.start_probe(now)
+            self._record_failed_probe(breaker, failure, now, time_limit=time_limit)
+        breaker.trip(now)
+        if breaker.is_abandoned:
+            return False
+
+        self._paused_until = breaker.pause_end
         self._set_timer(self._paused_until, attempt.host, attempt)
         return True
 
@@ -378,81 +382,72 @@ class TargetQueues:
         host = attempt.host
         is_first_failure = attempt.failure is None
         attempt.failure = failure
-        attempt.failed_at = now
         attempt.first_failed_at = min(attempt.first_failed_at, now)
         host.last_failure = attempt
         # With one attempt, the user has asked that no request is repeated.
         may_repeat = self._attempts > 1
 
-        if host.outage is not None:
+        if not host.breaker.is_closed:
             if attempt.is_probe:
-                self._record_failed_probe(host, host.outage, failure, now)
+                self._record_failed_host_probe(host, failure, now)
             if may_repeat:
                 host.due.append(attempt)
             return may_repeat
 
         if is_first_failure:
             host.streak += 1
-            if host.streak % (FAILURES_PER_CHECK if host.has_passed_check else MIN_STREAK) == 0:
-                host.is_check_due = True
+            host.monitor.failures += 1
         if self._spend_attempt(attempt, failure, now):
             return True
 
         is_own_fault = host.worked_at >= attempt.first_failed_at
         # Among many hosts, a few failures are not worth a check, and still less a wait.
-        may_be_outage = self._waits.has_few_hosts or host.has_passed_check or host.streak >= MIN_STREAK
+        may_be_outage = self._waits.has_few_hosts or host.monitor.is_trusted or should_trip(host.streak)
         if is_own_fault or not (may_repeat and may_be_outage):
             return False
-        host.postponed.append(attempt)
-        self._set_timer(now + MAX_POSTPONED_SECONDS, host, None)
+        check_at = host.monitor.postpone_failure(attempt, now)
+        self._set_timer(check_at, host, None)
         return True
 
-    # ---- closing and opening
+    # ---- opening and closing the circuit
 
     def _record_working_request(self, host: _Host, started_at: float) -> None:
-        """Open the host, and end the targets that had failed before this request began."""
+        """Close the circuit, and end the targets that had failed before this request began."""
         host.has_worked = True
         host.worked_at = max(host.worked_at, started_at)
         host.streak = 0
-        self._open_host(host)
-        if host.postponed:
-            self._confirm_failures(host, before=started_at)
+        self._close_circuit(host)
+        self._confirm_failures(host, host.monitor.record_success(started_at))
 
-    def _confirm_failures(self, host: _Host, *, before: float) -> None:
-        for attempt in host.postponed:
-            if attempt.failed_at <= before:
-                attempt.refusal = attempt.failure
-                host.due.appendleft(attempt)
-        host.postponed = [attempt for attempt in host.postponed if attempt.refusal is None]
+    def _confirm_failures(self, host: _Host, attempts: Iterable[Attempt]) -> None:
+        for attempt in attempts:
+            attempt.refusal = attempt.failure
+            host.due.appendleft(attempt)
 
     def _consider_outage(self, host: _Host, now: float, *, has_failed_check: bool) -> None:
-        """Close a host whose health check has failed or was not possible, unless its targets are probably the fault."""
+        """Open the circuit after a check that has failed or was not possible, unless the targets may be at fault."""
         assert host.last_failure is not None
         failure = host.last_failure.failure
         assert failure is not None
 
-        if host.outage is None and not (has_failed_check or self._should_close_unchecked(host, failure)):
-            self._confirm_failures(host, before=now)
-            return
-        if host.outage is None:
-            host.outage = _Outage(now)
-            self._pause_until_probe(host, host.outage, failure, now)
-        host.outage.has_failed_check |= has_failed_check
-        host.due += host.postponed
-        host.postponed = []
+        if host.breaker.is_closed and (has_failed_check or self._should_trip_unchecked(host, failure)):
+            host.breaker.trip(now)
+            self._pause_until_probe(host, failure, now)
+        if has_failed_check:
+            host.breaker.has_failed_check = True
 
-    def _should_close_unchecked(self, host: _Host, failure: FailedReport) -> bool:
+    def _should_trip_unchecked(self, host: _Host, failure: FailedReport) -> bool:
         if host.is_presumed_up:
             return False
         may_wait = self._compute_time_limit(host, failure) > 0
-        if host.streak >= MIN_STREAK and host.untried:
-            # Even without a wait, closing saves the untried targets of a dead host their requests.
+        if should_trip(host.streak) and host.untried:
+            # Even without a wait, an open circuit saves the untried targets of a dead host their requests.
             return may_wait or not self._may_be_bad_ids(host, failure)
         # A shard may have only a few targets, so it cannot wait for a streak before the first success.
         return may_wait and not host.has_worked
 
     def _may_be_bad_ids(self, host: _Host, failure: FailedReport) -> bool:
-        if host.outage is not None and host.outage.has_failed_check:
+        if host.breaker.has_failed_check:
             return False
         has_only_failed_targets = host.has_worked and not host.untried
         return may_be_bad_id(failure) or has_only_failed_targets
@@ -461,33 +456,39 @@ class TargetQueues:
         may_be_bad_ids = self._may_be_bad_ids(host, failure)
         return self._waits.compute_time_limit(failure, has_worked=host.has_worked, may_be_bad_ids=may_be_bad_ids)
 
-    def _record_failed_probe(self, host: _Host, outage: _Outage, failure: FailedReport, now: float) -> None:
-        outage.failed_probes += 1
-        time_left = outage.since + self._compute_time_limit(host, failure) - now
-        if outage.failed_probes >= MIN_PROBES and time_left <= 0:
-            self._stop_waiting(host, failure)
-            return
-
-        if outage.failed_probes == MIN_PROBES and self._on_wait is not None:  # nobody is told of a shorter outage
+    def _record_failed_probe(
+        self, breaker: CircuitBreaker, failure: FailedReport, now: float, *, time_limit: float
+    ) -> None:
+        """Report the failure to the breaker, and tell the user when it confirms an outage that the list waits for."""
+        was_confirmed = breaker.is_confirmed
+        breaker.record_failed_probe(now, time_limit=time_limit)
+        time_left = breaker.compute_time_left(now, time_limit=time_limit)
+        is_newly_confirmed = breaker.is_confirmed and not was_confirmed
+        if is_newly_confirmed and time_left > 0 and self._on_wait is not None:
             self._on_wait(failure, time_left)
-        if outage.failed_probes % PROBES_PER_CHECK == 1:
-            host.is_check_due = True
-        self._pause_until_probe(host, outage, failure, now)
+
+    def _record_failed_host_probe(self, host: _Host, failure: FailedReport, now: float) -> None:
+        self._record_failed_probe(host.breaker, failure, now, time_limit=self._compute_time_limit(host, failure))
+        if host.breaker.is_abandoned:
+            self._stop_waiting(host, failure)
+        else:
+            self._pause_until_probe(host, failure, now)
 
     def _stop_waiting(self, host: _Host, failure: FailedReport) -> None:
         if self._may_be_bad_ids(host, failure):  # good targets may follow, so each gets its attempts
             host.is_presumed_up = True
-            self._open_host(host)
+            self._close_circuit(host)
         else:
             host.refusal = replace(failure, error=f"gave up, because its server fails for all targets: {failure.error}")
 
-    def _pause_until_probe(self, host: _Host, outage: _Outage, failure: FailedReport, now: float) -> None:
-        outage.closure.close(outage.closure.probe or "", failure.after, now)
-        self._pause_host(host, now + outage.closure.compute_wait(now))
+    def _pause_until_probe(self, host: _Host, failure: FailedReport, now: float) -> None:
+        if failure.after:
+            host.breaker.pause(failure.after, now)
+        self._pause_host(host, host.breaker.pause_end)
 
-    def _open_host(self, host: _Host) -> None:
-        if host.outage is not None:
-            host.outage = None
+    def _close_circuit(self, host: _Host) -> None:
+        if not host.breaker.is_closed:
+            host.breaker.close()
             host.paused_until = -math.inf
 
     def _pause_host(self, host: _Host, until: float) -> None:

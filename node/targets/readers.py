@@ -13,7 +13,8 @@ from collect_node._plugin.data import SelectorMatches, list_batch_fields
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, NO_STEP, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
-from node.core.scheduling.health_checks import CHECK_TIMEOUT, CheckVerdict, can_repeat_request, judge_failed_check
+from node.core.scheduling.circuit_breaker import CheckVerdict
+from node.core.scheduling.health_checks import CHECK_TIMEOUT, can_repeat_request, judge_failed_check
 from node.execution.host.plugins import JobPlugins, OwnTables, PluginAccess
 from node.execution.host.records import close_stream
 from node.execution.jobs.failures import build_failure_report

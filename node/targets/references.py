@@ -7,7 +7,7 @@ runs, about a target that has worked. The cache may lose that entry. Such a shar
 import msgspec
 
 from collect_node._plugin.context import NO_CACHE, Cache
-from node.core.scheduling.health_checks import CheckVerdict
+from node.core.scheduling.circuit_breaker import CheckVerdict
 from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import Target

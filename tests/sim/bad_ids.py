@@ -12,8 +12,8 @@ from typing import Any
 
 from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
-from node.core.scheduling.closed_keys import MAX_BACKOFF
-from node.core.scheduling.health_checks import CheckVerdict, HealthCheck
+from node.core.scheduling.circuit_breaker import MAX_BACKOFF, CheckVerdict
+from node.core.scheduling.health_checks import HealthCheck
 from tests.sim.checkers import get_run_state
 from tests.sim.model import decode_spec, make_spec
 from tests.sim.node import SimNode

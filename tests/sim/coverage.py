@@ -310,7 +310,7 @@ def _patch_outages(hits: Hits) -> list[Patch]:
     def open_key(self: Outages, key: ServerKey) -> None:
         outage = self.closed.get(key)
         # Neither a false alarm counts, nor a key whose tasks have gone to another steward.
-        if outage is not None and outage.failed_probes and not outage.queue.is_empty:
+        if outage is not None and outage.breaker.failed_probes and not outage.queue.is_empty:
             count_event(key, "reopened")
 
     return [_spy_on(Outages, "_close_key", close_key), _spy_on(Outages, "_open_key", open_key)]

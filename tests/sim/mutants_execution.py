@@ -13,9 +13,9 @@ from node.core.name_conflicts import NameConflicts
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
+from node.core.scheduling.circuit_breaker import CheckVerdict
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.handover import Handovers
-from node.core.scheduling.health_checks import CheckVerdict
 from node.core.scheduling.outages import Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.reclaiming import LeaseReclaimer
@@ -413,7 +413,7 @@ def failed_probes_are_not_repeated() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def start_probe(self: Outages, outage: Any) -> None:
-            if not outage.failed_probes:
+            if not outage.breaker.failed_probes:
                 real(self, outage)
 
         return start_probe

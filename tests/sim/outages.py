@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from collect_node._plugin.faults import Fault
 from node.core.protocol.jobs import Job
-from node.core.scheduling.closed_keys import MAX_BACKOFF, PROBE_TIMEOUT
+from node.core.scheduling.circuit_breaker import MAX_BACKOFF, PROBE_TIMEOUT
 from tests.sim.model import RECORDS_PER_COMMIT, decode_spec, make_spec
 from tests.sim.workload import SubmittedTask
 from tests.sim.world import World

@@ -18,7 +18,8 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `places`: how many short jobs a node runs at once
 - `rate_queues`: where small tasks wait for their `rate_key`, by priority and without occupying a node
-- `closed_keys`: the circuit breaker: when a closed key is probed, and by which task
+- `circuit_breaker`: when a failing server is checked, probed and given up; task batches and lists share it
+- `closed_keys`: which task probes a closed key
 - `server_keys`, `failure_streaks`, `outages`: the keys of a task's servers, when they close, and how a backlog waits
 - `health_checks`: tells a run of bad ids from an outage, by repeating a GET that has worked
 - `bulk_commands`: pauses, cancels, fails or reprioritises the tasks of a bulk group together

@@ -10,13 +10,12 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from node.core.scheduling.circuit_breaker import should_trip
 from node.core.scheduling.health_checks import Workload
 from node.core.scheduling.server_keys import ServerKey
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 
-MIN_STREAK = 5
-"""The number of different tasks that must fail in a row at a server or login before its tasks are held back."""
 SUCCESS_DELAY = 1.0
 """Seconds that a `Streak` of failures must last to count as an outage, as successes may still be being committed."""
 CERTAIN_STREAK = 32
@@ -117,17 +116,18 @@ class FailureStreaks:
         return bool(is_certain or now >= streak.since + SUCCESS_DELAY) and self._is_long_enough(key, streak)
 
     def _is_long_enough(self, key: ServerKey, streak: Streak) -> bool:
-        threshold = self._get_threshold(key)
-        if len(streak.tasks) < threshold:
+        if not self._should_trip(key, streak):
             return False
         # Lone tasks that have failed one after the other are no backlog.
         live = self._scheduler.tasks
         streak.tasks = {task: workload for task, workload in streak.tasks.items() if workload.batch or task in live}
-        return len(streak.tasks) >= threshold
+        return self._should_trip(key, streak)
 
-    def _get_threshold(self, key: ServerKey) -> int:
-        threshold, until = self._raised_thresholds.get(key, (MIN_STREAK, 0.0))
-        return threshold if self._scheduler.now < until else MIN_STREAK
+    def _should_trip(self, key: ServerKey, streak: Streak) -> bool:
+        threshold, until = self._raised_thresholds.get(key, (0, -math.inf))
+        if self._scheduler.now < until:
+            return len(streak.tasks) >= threshold
+        return should_trip(len(streak.tasks))
 
     def record_false_alarm(self, key: ServerKey, tasks: int) -> None:
         """Record that the server has worked right after a streak of `tasks` tasks, so that the next must be longer."""

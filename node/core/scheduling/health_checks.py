@@ -15,11 +15,10 @@ it.
 Invariant: if a check is possible, a task in a task batch ends with such an error only if a request has worked that
 began after the task had failed. So an outage fails no good task, even if it follows a run of bad ids.
 
-This module decides when a check is due, and `outages` acts on its verdict. `node.services.health_checks` finds the
-request and has it sent. Lists have checks of their own; see `node.targets.queues`.
+Each `Workload` has a `circuit_breaker.HealthMonitor`, as each host of a list does. This module starts its checks, and
+`outages` acts on their verdicts. `node.services.health_checks` finds the request and has it sent.
 """
 
-import enum
 import math
 import re
 from collections.abc import Callable, Mapping
@@ -28,6 +27,7 @@ from typing import Any, NamedTuple
 
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import FailedReport
+from node.core.scheduling.circuit_breaker import CheckVerdict, HealthMonitor
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.server_keys import ServerKey, classify_failure, hash_login
 from node.core.scheduling.shards import LiveShard
@@ -39,14 +39,8 @@ from state.entries import SubmissionFacts
 
 CHECK_TIMEOUT = 60.0
 """Seconds after which the request of a check counts as failed. This includes the wait for its rate limit."""
-FAILURES_PER_CHECK = 10
-"""Failures in a row after which a server that was up is checked again."""
-MAX_POSTPONED_SECONDS = 3.0
-"""Seconds that a postponed failure waits before a server that was up is checked again."""
 POSTPONED_RETRY_DELAY = 15.0
 """Seconds after which a task with a `PostponedFailure` is tried again, unless that failure has become final."""
-PROBES_PER_CHECK = 3
-"""During an outage, the health check is repeated after the first failed probe (trial task), then once per this many."""
 MIN_CHECK_INTERVAL = 1.0
 """Seconds between two checks of a workload."""
 MIN_SEARCH_INTERVAL = 30.0
@@ -56,17 +50,6 @@ VERDICT_TIMEOUT = 600.0
 
 _URL_PATH = re.compile(r"(?:[\w+]+://[^/?#]*)?([^?#]*)")
 _API_PREFIX = re.compile(r"api|rest|v\d[\w.]*", re.IGNORECASE)
-
-
-class CheckVerdict(enum.StrEnum):
-    """The result of a health check."""
-
-    UP = enum.auto()
-    """The repeated request has worked."""
-    DOWN = enum.auto()
-    """The repeated request has failed too."""
-    UNKNOWN = enum.auto()
-    """There is no request that has worked and may be repeated."""
 
 
 class Workload(NamedTuple):
@@ -168,7 +151,6 @@ class PostponedFailure(NamedTuple):
     shard: LiveShard
     attempt: int
     report: FailedReport
-    at: float
 
 
 @dataclass(eq=False, kw_only=True)
@@ -181,10 +163,9 @@ class HealthCheck:
         spec: The spec of one task of the workload.
         report: The last failure of a task of the workload.
         verdict: The last result, or None before the first.
-        started_at: When the last check was started.
         is_presumed_up: Whether the tasks use their own attempts without a check, because waiting has not helped.
-        failures: How many tasks have failed since `started_at`, or since a later success.
-        postponed: The failures that wait for a verdict, oldest first.
+        monitor: Counts the failures while they are blamed on the tasks, and keeps the postponed ones. It trusts the
+            server from the start, because `failure_streaks` counts all other failures.
 
     """
 
@@ -194,11 +175,8 @@ class HealthCheck:
     spec: TaskSpec
     report: FailedReport
     verdict: CheckVerdict | None = None
-    started_at: float = -math.inf
-    is_running: bool = False
     is_presumed_up: bool = False
-    failures: int = 0
-    postponed: list[PostponedFailure] = field(default_factory=list)
+    monitor: HealthMonitor[PostponedFailure] = field(default_factory=lambda: HealthMonitor(is_trusted=True))
 
     @property
     def blames_tasks(self) -> bool:
@@ -213,16 +191,16 @@ class HealthCheck:
 
     def is_due(self, now: float) -> bool:
         """Check whether the health check must run now, for a `PostponedFailure` or after many failures in a row."""
-        if self.is_running or now < self.started_at + MIN_CHECK_INTERVAL:
+        monitor = self.monitor
+        if monitor.is_checking or now < monitor.started_at + MIN_CHECK_INTERVAL:
             return False
-        if self.postponed and self.verdict is not CheckVerdict.UP:
+        if monitor.postponed and self.verdict is not CheckVerdict.UP:
             return True
-        has_waited = bool(self.postponed) and now >= self.postponed[0].at + MAX_POSTPONED_SECONDS
-        return has_waited or (self.failures >= FAILURES_PER_CHECK and not self.has_just_found_nothing(now))
+        return now >= monitor.postponed_until or (monitor.has_many_failures and not self.has_just_found_nothing(now))
 
     def has_just_found_nothing(self, now: float) -> bool:
         """Check whether the last search for a request to repeat has failed, and it is too early for another."""
-        return self.verdict is CheckVerdict.UNKNOWN and now < self.started_at + MIN_SEARCH_INTERVAL
+        return self.verdict is CheckVerdict.UNKNOWN and now < self.monitor.started_at + MIN_SEARCH_INTERVAL
 
 
 class HealthChecks:
@@ -255,11 +233,11 @@ class HealthChecks:
     def get_start_time(self, key: ServerKey, workload: Workload) -> float:
         """Return when the workload was last checked, or minus infinity."""
         check = self._checks.get((key, workload))
-        return -math.inf if check is None else check.started_at
+        return -math.inf if check is None else check.monitor.started_at
 
     def is_running(self, key: ServerKey) -> bool:
         """Check whether any workload of the key waits for a verdict."""
-        return any(check.is_running and check.key == key for check in self._checks.values())
+        return any(check.monitor.is_checking and check.key == key for check in self._checks.values())
 
     def ensure_check(
         self, key: ServerKey, workload: Workload, *, tenant: str, spec: TaskSpec, report: FailedReport
@@ -275,9 +253,7 @@ class HealthChecks:
 
     def start_check(self, check: HealthCheck) -> None:
         if self.send is not None:
-            check.is_running = True
-            check.started_at = self._scheduler.now
-            check.failures = 0
+            check.monitor.start_check(self._scheduler.now)
             self.send(check)
 
     def record_success(self, key: ServerKey, workload: Workload, leased_at: float) -> None:
@@ -286,28 +262,18 @@ class HealthChecks:
         The success proves that the server was up, just like a health check that was started at `leased_at`.
         """
         if check := self.find_check(key, workload):
-            check.failures = 0
-            self._confirm_failures(check, before=leased_at)
+            self.confirmed += check.monitor.record_success(leased_at)
 
     def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
         """Record the result of a check. Its postponed failures become final (`confirmed`), get a retry, or wait on."""
         # The earlier verdict has kept the key open. Without a new one, these tasks must get the chance to close it.
         has_lost_reference = check.verdict is CheckVerdict.UP and verdict is CheckVerdict.UNKNOWN
-        check.is_running = False
         check.verdict = verdict
         if verdict is not CheckVerdict.UNKNOWN:
             check.is_presumed_up = False
 
-        if verdict is CheckVerdict.DOWN or has_lost_reference:
-            check.postponed = []  # they get another attempt
-        elif verdict is CheckVerdict.UP:
-            self._confirm_failures(check, before=check.started_at)
-        else:
-            self._confirm_failures(check, before=math.inf)
-
-    def _confirm_failures(self, check: HealthCheck, *, before: float) -> None:
-        self.confirmed += [failure for failure in check.postponed if failure.at <= before]
-        check.postponed = [failure for failure in check.postponed if failure.at > before]
+        # The other failures need nothing more, because their next attempt is already scheduled.
+        self.confirmed += check.monitor.record_verdict(verdict, suspects_outage=has_lost_reference).final
 
     def forget_tenant(self, tenant: str) -> None:
         """Drop the checks of a deleted tenant, so that a later one of the same name repeats none of its requests."""
@@ -317,7 +283,8 @@ class HealthChecks:
         """Start the checks that are due, and forget old ones."""
         now = self._scheduler.now
         for name, check in list(self._checks.items()):
+            is_idle = not (check.monitor.is_checking or check.monitor.postponed)
             if check.is_due(now):
                 self.start_check(check)
-            elif not (check.is_running or check.postponed) and now >= check.started_at + VERDICT_TIMEOUT:
+            elif is_idle and now >= check.monitor.started_at + VERDICT_TIMEOUT:
                 del self._checks[name]

@@ -1,7 +1,8 @@
 """Holds a backlog back while one of its servers fails for all tasks.
 
 Each task has the keys of `server_keys`. When `failure_streaks` finds an outage, the key closes as a `rate_key` does
-after a 429: its tasks wait in a `RateQueue`, and one at a time probes; see `closed_keys`. A success opens the key.
+after a 429: its `CircuitBreaker` trips, its tasks wait in a `RateQueue`, and one at a time probes. A success opens the
+key again. So a *closed key* has an open or half-open circuit; see `circuit_breaker`.
 
 Each steward decides for itself, also for tasks with a `rate_key`. That key may cover several servers and logins, and
 its coordinator knows nothing of sinks. So an outage needs no message and no majority, and a dead server gets one probe
@@ -31,11 +32,10 @@ from msgspec.structs import replace
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.scheduling.bulk_commands import drop_empty_groups
-from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure, admit_probe, get_batch, list_probe_candidates
+from node.core.scheduling.circuit_breaker import MIN_BACKOFF, CheckVerdict, CircuitBreaker, CircuitState
+from node.core.scheduling.closed_keys import admit_probe, get_batch, list_probe_candidates
 from node.core.scheduling.failure_streaks import FailureStreaks, Streak
 from node.core.scheduling.health_checks import (
-    PROBES_PER_CHECK,
-    CheckVerdict,
     HealthCheck,
     HealthChecks,
     PostponedFailure,
@@ -64,9 +64,6 @@ from node.spec.effective import decode_spec
 
 DEFAULT_MAX_WAIT = 6 * 3600.0
 """Seconds for which a backlog waits for a server that had worked."""
-CONFIRMING_PROBES = 2
-CONFIRMING_SECONDS = 15.0
-"""An outage is confirmed after this many failed probes, or this many seconds. Users are not told of a shorter one."""
 MIN_PROBES = 3
 """The number of probes (trial tasks) that must fail in an outage before waiting tasks are failed without an attempt."""
 MIN_ANSWERS = 3
@@ -96,15 +93,12 @@ class Outage:
     Attributes:
         spec: The spec of one task with this key.
         report: The last failure. Its job has masked the text.
-        since_ms: When the key closed, in Unix milliseconds. `closed_at` is the same time on the boot-time clock.
+        since_ms: When the key closed, in Unix milliseconds.
+        breaker: Decides when a task probes, and when the steward fails the waiting tasks.
         retry_seconds: For how long one of its tasks would be retried alone.
         workloads: The workloads in which a task has failed. For a source, each of them gets a health check.
         is_partial: Whether the server works for other workloads, so that only `workloads` wait.
         waiting_workloads: The first few workloads that wait without having failed. `early_probes` has an item of each.
-        is_check_due: Whether a health check starts as soon as none is running.
-        has_failed_check: Whether a request that had worked now fails too.
-        is_confirmed: Whether it has lasted long enough to tell users.
-        is_abandoned: Whether its time is up, so that the steward fails the waiting tasks.
         has_untried_tasks: Whether any task had not failed yet, at the last probe.
         sweep: The number of the pass over the backlog that moves its tasks to `queue`. It is 0 for the first
             `MIN_BACKOFF` seconds, in which a late success often ends the outage.
@@ -117,20 +111,14 @@ class Outage:
     report: FailedReport
     streak: Streak
     since_ms: int
-    closed_at: float
+    breaker: CircuitBreaker
     queue: RateQueue[BacklogItem] = field(default_factory=RateQueue)
-    closure: KeyClosure = field(default_factory=KeyClosure)
     workloads: dict[Workload, None] = field(default_factory=dict)
     is_partial: bool = False
     waiting_workloads: set[Workload] = field(default_factory=set)
     early_probes: list[BacklogItem] = field(default_factory=list)
-    is_check_due: bool = False
-    has_failed_check: bool = False
     retry_seconds: float = 0.0
-    failed_probes: int = 0
     probes_until_retry: int = 0
-    is_confirmed: bool = False
-    is_abandoned: bool = False
     has_untried_tasks: bool = True
     sweep: int = 0
 
@@ -149,7 +137,7 @@ class Outage:
         """
         if self.key.side == "proxy":  # no task can be the cause of its failure
             return False
-        return not (self.has_untried_tasks or self.has_failed_check)
+        return not (self.has_untried_tasks or self.breaker.has_failed_check)
 
     @property
     def is_taking_turns(self) -> bool:
@@ -164,7 +152,7 @@ class Outage:
         """Record that a task of this workload has failed."""
         if workload not in self.workloads:
             self.workloads[workload] = None
-            self.is_check_due = True
+            self.breaker.is_check_due = True
 
 
 class Outages:
@@ -239,9 +227,9 @@ class Outages:
 
         This does not apply to a login, or to a source for which a health check can tell an outage from failing tasks.
         """
-        was_probe = leased_at > outage.closed_at
+        was_probe = leased_at > outage.breaker.opened_at
         has_checks = outage.key.side == "source" and can_repeat_request(outage.spec)
-        if was_probe and not (outage.is_confirmed or outage.key.login or has_checks):
+        if was_probe and not (outage.breaker.is_confirmed or outage.key.login or has_checks):
             self.history.record_false_alarm(outage.key, len(outage.streak.tasks))
 
     def record_failure(self, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
@@ -267,7 +255,7 @@ class Outages:
         # The job has not got as far as the later keys. Their probes must pause too, or they would hit the failed one.
         for key in keys[position:]:
             outage = self._find_holding_outage(key, workload)
-            if outage is not None and leased_at > outage.closed_at:
+            if outage is not None and leased_at > outage.breaker.opened_at:
                 self._record_failed_probe(outage)
 
         verdict = self._judge_failure(failed_key, task, workload, report, leased_at)
@@ -279,7 +267,7 @@ class Outages:
     ) -> FailedReport:
         assert task.run is not None
         if check := self.checks.find_blaming_check(key, workload):
-            check.failures += 1
+            check.monitor.failures += 1
             check.report = report
             return report
 
@@ -299,7 +287,7 @@ class Outages:
         outage.report = report
         outage.streak.answers = 0
         if report.after:
-            outage.closure.close("", report.after, self._scheduler.now)
+            outage.breaker.pause(report.after, self._scheduler.now)
         self._unsorted.appendleft(task)
 
         if self._is_sent_once(key, task) or outage.spends_attempts:
@@ -335,7 +323,7 @@ class Outages:
             return False
 
         check = self.checks.ensure_check(key, workload, tenant=task.tenant, spec=task.run.effective.spec, report=report)
-        check.postponed.append(PostponedFailure(task, shard, shard.attempt + 1, report, self._scheduler.now))
+        check.monitor.postpone_failure(PostponedFailure(task, shard, shard.attempt + 1, report), self._scheduler.now)
         return True
 
     def _needs_new_verdict(self, key: ServerKey, workload: Workload, *, failing_since: float) -> bool:
@@ -365,7 +353,7 @@ class Outages:
         """
         outage = self._find_holding_outage(key, workload)
         streak = self.history.streaks.get(key) if outage is None else outage.streak
-        if streak is None or (outage is not None and leased_at <= outage.closed_at):
+        if streak is None or (outage is not None and leased_at <= outage.breaker.opened_at):
             return
 
         if has_answered:
@@ -377,22 +365,14 @@ class Outages:
         elif is_server_up:
             self._open_key(key)
         else:
-            outage.closure.close("", 0.0, self._scheduler.now)
+            outage.breaker.pause(0.0, self._scheduler.now)
 
     def _record_failed_probe(self, outage: Outage) -> None:
-        outage.failed_probes += 1
-        if outage.failed_probes >= CONFIRMING_PROBES:
-            outage.is_confirmed = True
-        if outage.failed_probes % PROBES_PER_CHECK == 1:
-            outage.is_check_due = True
-
-        time_left = outage.closed_at + self.compute_time_limit(outage) - self._scheduler.now
-        if outage.failed_probes >= MIN_PROBES and time_left <= 0:
-            outage.is_abandoned = True
+        time_limit = self.compute_time_limit(outage)
+        backs_off = not outage.is_taking_turns
+        gives_up = outage.breaker.record_failed_probe(self._scheduler.now, time_limit=time_limit, backs_off=backs_off)
+        if gives_up:
             self._spare_untried_ids(outage)
-        if not outage.is_taking_turns:
-            closure = outage.closure
-            closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
 
     def _spare_untried_ids(self, outage: Outage) -> None:
         """When an outage's time is up, release its tasks instead of failing them, if the server may not be down at all.
@@ -401,7 +381,7 @@ class Outages:
         health check has found no request to repeat. Each task then uses its own attempts.
         """
         key = outage.key
-        if not may_be_bad_id(outage.report) or outage.has_failed_check or self.history.get_worked_ms(key):
+        if not may_be_bad_id(outage.report) or outage.breaker.has_failed_check or self.history.get_worked_ms(key):
             return
         for workload in list(outage.workloads):
             check = self.checks.find_check(key, workload)
@@ -418,16 +398,16 @@ class Outages:
         """
         key = outage.key
         has_asked_to_wait = bool(outage.report.after)
-        if key.side != "source" or not outage.is_check_due or has_asked_to_wait or self.checks.is_running(key):
+        if key.side != "source" or not outage.breaker.is_check_due or has_asked_to_wait or self.checks.is_running(key):
             return
-        outage.is_check_due = False
+        outage.breaker.is_check_due = False
         workload = min(outage.workloads, key=lambda workload: self.checks.get_start_time(key, workload))
         check = self.checks.ensure_check(key, workload, tenant=outage.tenant, spec=outage.spec, report=outage.report)
         self.checks.start_check(check)
 
     def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
         """Act on the result of a check that `checks.send` has started."""
-        was_failing_tasks = check.blames_tasks or bool(check.postponed)
+        was_failing_tasks = check.blames_tasks or bool(check.monitor.postponed)
         self.checks.record_verdict(check, verdict)
         if verdict is CheckVerdict.UP:
             self.history.learn_success(check.key, self._scheduler.wall_ms)
@@ -438,14 +418,14 @@ class Outages:
         if outage is None:
             return
         if verdict is CheckVerdict.DOWN:
-            outage.has_failed_check = True
+            outage.breaker.has_failed_check = True
             return
 
         if check.blames_tasks:
             self._release_workload(outage, check.workload, is_server_up=verdict is CheckVerdict.UP)
         starts = (self.checks.get_start_time(check.key, workload) for workload in outage.workloads)
-        if any(start < outage.closed_at for start in starts):
-            outage.is_check_due = True
+        if any(start < outage.breaker.opened_at for start in starts):
+            outage.breaker.is_check_due = True
 
     # ---- closing and opening
 
@@ -456,10 +436,11 @@ class Outages:
         outage = self.closed.get(key)
         if outage is None:
             since_ms = self._scheduler.wall_ms
+            breaker = CircuitBreaker(min_probes=MIN_PROBES, ends_on_time=True)  # users are shown when the tasks fail
+            breaker.trip(now)
             outage = self.closed[key] = Outage(
-                key=key, tenant=tenant, spec=spec, report=report, streak=streak, since_ms=since_ms, closed_at=now
+                key=key, tenant=tenant, spec=spec, report=report, streak=streak, since_ms=since_ms, breaker=breaker
             )
-            outage.closure.close("", None, now)
 
         outage.streak = streak
         outage.is_partial = False
@@ -473,7 +454,7 @@ class Outages:
         outage = self.closed.pop(key, None)
         if outage is None:
             return
-        if outage.is_abandoned:  # so the next task batch does not wait for hours again
+        if outage.breaker.is_abandoned:  # so the next task batch does not wait for hours again
             self.history.worked.pop(key, None)
         self._return_to_backlog(self._queues.empty_queue(outage.queue))
 
@@ -483,7 +464,7 @@ class Outages:
             return
         outage.is_partial = True
         self.history.streaks.pop(outage.key, None)  # only new failures may close the key for all again
-        self._restart_probes(outage)  # the server may be back for the others too
+        outage.breaker.reset_backoff(self._scheduler.now)  # the server may be back for the others too
         self._release_items(outage)
 
     def _release_workload(self, outage: Outage, workload: Workload, *, is_server_up: bool) -> None:
@@ -517,12 +498,8 @@ class Outages:
 
     def probe_at_once(self, outage: Outage) -> None:
         """Try a waiting task at once and reset the backoff, because its connection or secret has changed."""
-        self._restart_probes(outage)
-        outage.failed_probes = 0  # the change may not have reached the node of the first probe
-
-    def _restart_probes(self, outage: Outage) -> None:
-        outage.closure = KeyClosure()
-        outage.closure.close("", 0.0, self._scheduler.now)
+        outage.breaker.reset_backoff(self._scheduler.now)
+        outage.breaker.failed_probes = 0  # the change may not have reached the node of the first probe
 
     # ---- holding tasks back
 
@@ -600,10 +577,9 @@ class Outages:
         for outage in self.closed.values():
             self._start_due_check(outage)
             outage.streak.last_at = now  # it must last as long as its outage
-            if now >= outage.closed_at + CONFIRMING_SECONDS:
-                outage.is_confirmed = True
+            outage.breaker.update_confirmation(now)
             # Not at once, because a late success often opens the key again.
-            if not outage.sweep and now >= outage.closed_at + MIN_BACKOFF:
+            if not outage.sweep and now >= outage.breaker.opened_at + MIN_BACKOFF:
                 outage.sweep = self._sweeps + 1
         if now >= self._next_cleanup:
             self._next_cleanup = now + CLEANUP_INTERVAL
@@ -617,11 +593,11 @@ class Outages:
             if outage.queue.is_empty:
                 if self._is_deserted(outage):
                     self._open_key(outage.key)
-            elif outage.is_abandoned or outage.queue.admitted:
+            elif outage.breaker.is_abandoned or outage.queue.admitted:
                 continue
             elif outage.early_probes:
                 self._start_early_probe(outage)
-            elif not outage.closure.compute_wait(now):
+            elif outage.breaker.get_state(now) is CircuitState.HALF_OPEN and not outage.breaker.is_probing(now):
                 self._start_probe(outage)
 
     def _is_deserted(self, outage: Outage) -> bool:
@@ -631,8 +607,7 @@ class Outages:
         ended, were paused or have another steward.
         """
         last_whole_sweep = self._sweeps - 1 if self._unsorted else self._sweeps
-        is_probing = outage.closure.probe is not None and outage.closure.is_closed(self._scheduler.now)
-        return 0 < outage.sweep <= last_whole_sweep and not is_probing
+        return 0 < outage.sweep <= last_whole_sweep and not outage.breaker.is_probing(self._scheduler.now)
 
     def _start_early_probe(self, outage: Outage) -> None:
         item = outage.early_probes.pop()
@@ -657,9 +632,9 @@ class Outages:
             admit_probe(self._scheduler, outage.queue, untried)
 
         if outage.queue.admitted and not outage.is_taking_turns:
-            outage.closure.start_probe(now)
+            outage.breaker.start_probe(now)
         else:
-            outage.closure.close("", MIN_BACKOFF, now)
+            outage.breaker.pause(MIN_BACKOFF, now)
 
     def compute_time_limit(self, outage: Outage) -> float:
         """Return for how many seconds tasks wait in this outage. After that, the next failed probe fails them all.
@@ -674,7 +649,7 @@ class Outages:
 
         The caller removes them from the backlog.
         """
-        for outage in [outage for outage in self.closed.values() if outage.is_abandoned]:
+        for outage in [outage for outage in self.closed.values() if outage.breaker.is_abandoned]:
             error = elide_url_paths(outage.report.error)  # it is the error of whichever task has tried last
             report = replace(outage.report, error=f"gave up waiting, because {outage.cause}: {error}")
             for item in outage.queue.list_held_items():
@@ -683,7 +658,7 @@ class Outages:
     # ---- for users
 
     def list_confirmed(self) -> list[Outage]:
-        return [outage for outage in self.closed.values() if outage.is_confirmed]
+        return [outage for outage in self.closed.values() if outage.breaker.is_confirmed]
 
     def find_outage(self, queue: RateQueue[BacklogItem]) -> Outage | None:
         return next((outage for outage in self.closed.values() if outage.queue is queue), None)

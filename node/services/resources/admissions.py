@@ -137,7 +137,7 @@ class AdmissionControl:
         finally:
             gate.polls.remove(poll)
         jobs = poll.admitted.result() if poll.admitted.done() else 0
-        return Admissions(jobs, self._rates.get_closure(key).is_closed(read_boottime()))
+        return Admissions(jobs, self._rates.get_probe_timer(key).is_holding(read_boottime()))
 
     def drop_unused_gates(self, now: float) -> None:
         for key, gate in list(self._gates.items()):
@@ -170,10 +170,10 @@ class AdmissionControl:
 
     def _decide_jobs(self, gate: _KeyGate, call: AdmitJobs, now: float) -> int:
         """Return how many jobs of the call to admit now."""
-        closure = self._rates.get_closure(call.key)
-        if closure.is_closed(now):
+        timer = self._rates.get_probe_timer(call.key)
+        if timer.is_holding(now):
             gate.waiting_since = now
-            needs_probe = not closure.compute_wait(now) and now > gate.admitted_at + MAX_START_TIME
+            needs_probe = not timer.compute_wait(now) and now > gate.admitted_at + MAX_START_TIME
             return 1 if needs_probe else 0
 
         rate = self._find_rate(call)

@@ -10,7 +10,7 @@ A key that is in use stays with the holder of its lock, so a node that joins or 
 node names the holder in its refusal, and the caller goes there. An unused key belongs to the node that ranks first for
 it, among those that have caught up.
 
-The coordinator also closes the key when a response reports a rate limit; see `KeyClosure`. It keeps that in memory
+The coordinator also closes the key when a response reports a rate limit; see `ProbeTimer`. It keeps that in memory
 only. After a failover the key is open, and the next such response closes it again.
 """
 
@@ -30,7 +30,7 @@ from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.clock import read_boottime, read_wall_ms
 from node.config.setting import Setting, drop_qualified_value
-from node.core.scheduling.closed_keys import PROBE_POLL_INTERVAL, KeyClosure
+from node.core.scheduling.circuit_breaker import PROBE_POLL_INTERVAL, ProbeTimer
 from node.execution.host.plugin_calls import ReportResponse, RequestReservations, Reservations
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
@@ -213,7 +213,7 @@ class SharedRates:
         self._host = host
         self._lock_key = uuid.uuid4().hex
         self.schedules: dict[str, TokenSchedule] = {}
-        self._closures: dict[str, KeyClosure] = {}
+        self._probe_timers: dict[str, ProbeTimer] = {}
         self._last_answers: dict[str, tuple[NodeId, float]] = {}
         """Key -> the coordinator that last answered this node or stands in for a silent one, and since when."""
 
@@ -228,8 +228,8 @@ class SharedRates:
             )
         return rate
 
-    def get_closure(self, key: str) -> KeyClosure:
-        return self._closures.get(key) or KeyClosure()
+    def get_probe_timer(self, key: str) -> ProbeTimer:
+        return self._probe_timers.get(key) or ProbeTimer()
 
     @handles
     async def request_reservations(self, call: RequestReservations) -> Reservations:
@@ -316,16 +316,16 @@ class SharedRates:
         schedule = await self.require_lock(call.key)
         now = read_boottime()
 
-        closure = self._closures.get(call.key)
-        if closure is None or not closure.is_closed(now):
+        timer = self._probe_timers.get(call.key)
+        if timer is None or not timer.is_holding(now):
             return self._grant_reservations(call, schedule, rate, now)
-        if wait := closure.compute_wait(now):
+        if wait := timer.compute_wait(now):
             return Reservations(now=now, retry_after=wait, is_closed=True)
 
         reservations = self._grant_reservations(
             msgspec.structs.replace(call, count=min(call.count, 1)), schedule, rate, now
         )
-        probe = closure.start_probe(now) if reservations.delays else ""
+        probe = timer.start_probe(now) if reservations.delays else ""
         return msgspec.structs.replace(reservations, retry_after=PROBE_POLL_INTERVAL, is_closed=True, probe=probe)
 
     def _grant_reservations(
@@ -338,11 +338,11 @@ class SharedRates:
 
     @handles
     async def record_response(self, call: RecordResponse) -> None:
-        closure = self._closures.setdefault(call.key, KeyClosure())
+        timer = self._probe_timers.setdefault(call.key, ProbeTimer())
         if call.is_rate_limited:
-            closure.close(call.probe, call.retry_after, read_boottime())
+            timer.pause(call.probe, call.retry_after, read_boottime())
         else:
-            closure.end_probe(call.probe, read_boottime())
+            timer.end_probe(call.probe, read_boottime())
         await self.require_lock(call.key)  # if another node holds it, the caller repeats the report there
 
     async def require_lock(self, key: str) -> TokenSchedule:

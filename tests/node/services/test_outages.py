@@ -44,7 +44,7 @@ async def submit_batch(client: AsyncClient, name: str) -> None:
 async def test_a_backlog_goes_on_when_its_connection_is_corrected(
     tmp_path: Path, api: str, monkeypatch: pytest.MonkeyPatch, path: str, token: str
 ) -> None:
-    monkeypatch.setattr("node.core.scheduling.closed_keys.MIN_BACKOFF", NEVER)  # so only the change brings a probe
+    monkeypatch.setattr("node.core.scheduling.circuit_breaker.MIN_BACKOFF", NEVER)  # so only the change brings a probe
     with closing(RunningNode(tmp_path, settings=SETTINGS)) as node:
         await wait_until_ready(node.app)
         closed = node.app.core.steward.outages.closed

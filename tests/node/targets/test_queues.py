@@ -1,17 +1,19 @@
 """The order in which a shard of one result reads its targets, on a clock that the tests move."""
 
+import itertools
 import math
 from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from msgspec.structs import replace
 from pyroaring import BitMap
 
 from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import Retry
 from node.core.protocol.jobs import FailedReport, JobKey
-from node.core.scheduling.health_checks import CheckVerdict
+from node.core.scheduling.circuit_breaker import CheckVerdict
 from node.targets.queues import Attempt, HostCheck, TargetQueues
 from node.targets.waiting import MAX_OUTAGE, WaitPolicy
 
@@ -185,3 +187,135 @@ def test_a_list_of_many_hosts_waits_for_its_proxy() -> None:
 def test_a_list_gives_up_a_proxy_that_stays_down() -> None:
     dead_proxy = fail_with("proxy")
     assert len(read_all(create_queues(*[1] * 50), lambda *_: dead_proxy).failed) == 50
+
+
+# ---- the thresholds of the circuit breaker. Each is also tested with task batches, in test_circuit_breaker.py.
+
+
+def list_pauses(error: FailedReport, *, probes: int) -> list[int]:
+    """Return the seconds before each of the first probes of a host that has failed from the start."""
+    times = []
+
+    def answer(_index: int, now: float) -> FailedReport:
+        times.append(now)
+        return error
+
+    read_all(create_queues(100, attempts=None), answer)
+    pauses = [round(later - earlier) for earlier, later in itertools.pairwise(times)]
+    return [pause for pause in pauses if pause][:probes]
+
+
+class Outage:
+    """A list whose only host has failed until its circuit has opened. `warnings`: what the user has been told."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.warnings = []
+        waits = WaitPolicy(Retry(), hosts=1)
+        self.queues = TargetQueues([range(100)], waits, per_host=1, on_wait=lambda *told: self.warnings.append(told))
+        while attempt := self._take_attempt():
+            self.queues.record_failure(attempt, UNAVAILABLE, self.now)
+
+    def _take_attempt(self) -> Attempt | None:
+        while isinstance(attempt := self.queues.take_attempt(self.now), HostCheck):
+            self.queues.record_verdict(attempt, CheckVerdict.UNKNOWN, self.now)
+        return attempt
+
+    def fail_probe(self, *, seconds: float = 0.0) -> float:
+        """Let the next probe fail after `seconds`. Returns the pause before it."""
+        paused_at = self.now
+        while (probe := self._take_attempt()) is None:
+            self.now = self.queues.next_time
+        pause = self.now - paused_at
+        self.now += seconds
+        self.queues.record_failure(probe, UNAVAILABLE, self.now)
+        return pause
+
+
+@pytest.mark.parametrize(("bad", "checks"), [(4, 0), (5, 1)])
+def test_five_failures_in_a_row_put_a_host_in_doubt(bad: int, checks: int) -> None:
+    reading = read_all(create_queues(100), lambda index, _: BROKEN if 10 <= index < 10 + bad else None)
+    assert reading.checks == checks
+
+
+def test_the_pause_doubles_from_one_second_to_thirty() -> None:
+    assert list_pauses(UNAVAILABLE, probes=7) == [1, 2, 4, 8, 16, 30, 30]
+
+
+def test_a_retry_after_pauses_the_probes_for_at_most_15_minutes() -> None:
+    assert list_pauses(replace(UNAVAILABLE, after=3600.0), probes=1) == [900]
+
+
+@pytest.mark.parametrize(("seconds", "pause"), [(29.5, 4), (30.5, 1)])
+def test_the_pause_starts_over_after_a_probe_that_hung_for_thirty_seconds(seconds: float, pause: float) -> None:
+    outage = Outage()
+    outage.fail_probe()
+    outage.fail_probe(seconds=seconds)
+    assert outage.fail_probe() == pause
+
+
+def test_the_user_is_told_once_after_two_failed_probes() -> None:
+    outage = Outage()
+    told = []
+    for _ in range(3):
+        outage.fail_probe()
+        told.append(len(outage.warnings))
+    assert told == [0, 1, 1]
+
+
+@pytest.mark.parametrize(("seconds", "warnings"), [(13.5, 0), (14.5, 1)])
+def test_the_user_is_told_of_a_slow_probe_after_15_seconds(seconds: float, warnings: int) -> None:
+    outage = Outage()
+    outage.fail_probe(seconds=seconds)
+    assert len(outage.warnings) == warnings
+
+
+def test_a_host_that_is_not_waited_for_gets_two_probes() -> None:
+    times = []
+
+    def answer(_index: int, now: float) -> FailedReport:
+        times.append(now)
+        return REFUSED
+
+    read_all(create_queues(100, hosts=20), answer)
+    assert len([now for now in times if now > 0.5]) == 2
+
+
+def test_every_third_failed_probe_repeats_the_check() -> None:
+    requests = []
+
+    def answer(index: int, _now: float) -> FailedReport | None:
+        requests.append("check" if index == 0 else "target")
+        return UNAVAILABLE if len(requests) > 1 else None
+
+    read_all(create_queues(100), answer)
+    checks = [position for position, kind in enumerate(requests) if kind == "check"][1:]
+    assert [later - earlier - 1 for earlier, later in itertools.pairwise(checks)][:4] == [1, 3, 3, 3]
+
+
+def test_a_host_with_bad_ids_is_checked_after_ten_more() -> None:
+    requests = []
+
+    def answer(index: int, _now: float) -> FailedReport | None:
+        requests.append(index)
+        return BROKEN if index else None
+
+    read_all(create_queues(100), answer)
+    checks = [position for position, index in enumerate(requests) if index == 0][1:]
+    assert [later - earlier - 1 for earlier, later in itertools.pairwise(checks)][:3] == [10, 10, 10]
+
+
+def test_a_last_failure_waits_three_seconds_for_a_check() -> None:
+    queues = create_queues(2)
+    failing, _hanging = queues.take_attempt(0), queues.take_attempt(0)
+    assert not queues.record_failure(failing, BAD_LOGIN, 0)
+    assert queues.take_attempt(2.9) is None
+    assert isinstance(queues.take_attempt(3), HostCheck)
+
+
+def test_the_user_is_told_once_that_a_list_waits_for_its_proxy() -> None:
+    told = []
+    waits = WaitPolicy(Retry(), hosts=50)
+    queues = TargetQueues([[index] for index in range(50)], waits, per_host=1, on_wait=lambda *wait: told.append(wait))
+    read_all(queues, lambda _, now: fail_with("proxy") if now < 100 else None)
+    assert len(told) == 1

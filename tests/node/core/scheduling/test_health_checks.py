@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from node.core.protocol.jobs import Job
-from node.core.scheduling.health_checks import CheckVerdict, HealthCheck, can_repeat_request
+from node.core.scheduling.circuit_breaker import CheckVerdict
+from node.core.scheduling.health_checks import HealthCheck, can_repeat_request
 from node.spec.effective import decode_spec
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.core.scheduling.outages import BAD_LOGIN, SINK_DOWN, Answer, Request, World, fail_with

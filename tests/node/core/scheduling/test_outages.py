@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from node.core.scheduling.failure_streaks import MIN_STREAK
+from node.core.scheduling.circuit_breaker import MIN_STREAK
 from node.core.task_rows import SubmissionRows
 from tests.node.core.scheduling.outages import BAD_LOGIN, REFUSED, SINK_DOWN, Answer, World, fail_with
 

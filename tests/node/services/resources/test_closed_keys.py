@@ -11,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.core.scheduling.closed_keys import PROBE_TIMEOUT, KeyClosure
+from node.core.scheduling.circuit_breaker import PROBE_TIMEOUT, ProbeTimer
 from node.execution.host.plugin_calls import ReportResponse, RequestReservations
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
@@ -21,47 +21,47 @@ LONG_WAIT = {"Retry-After": "600"}
 
 
 def test_one_request_probes_after_at_most_15_minutes() -> None:
-    closure = KeyClosure()
-    closure.close("", 3600, now=0)
-    closure.close("", 5, now=1)
-    assert closure.compute_wait(100) == 800
+    timer = ProbeTimer()
+    timer.pause("", 3600, now=0)
+    timer.pause("", 5, now=1)
+    assert timer.compute_wait(100) == 800
 
-    assert closure.compute_wait(900) == 0
-    probe = closure.start_probe(900)
-    closure.end_probe("another", 901)
-    assert closure.compute_wait(901)
-    closure.end_probe(probe, 902)
-    assert not closure.is_closed(902)
+    assert timer.compute_wait(900) == 0
+    probe = timer.start_probe(900)
+    timer.end_probe("another", 901)
+    assert timer.compute_wait(901)
+    timer.end_probe(probe, 902)
+    assert not timer.is_holding(902)
 
 
 def test_a_lost_probe_opens_the_key() -> None:
-    closure = KeyClosure()
-    closure.close("", 5, now=0)
-    closure.start_probe(1000)
-    assert closure.compute_wait(999 + PROBE_TIMEOUT)
-    assert not closure.is_closed(1000 + PROBE_TIMEOUT)
+    timer = ProbeTimer()
+    timer.pause("", 5, now=0)
+    timer.start_probe(1000)
+    assert timer.compute_wait(999 + PROBE_TIMEOUT)
+    assert not timer.is_holding(1000 + PROBE_TIMEOUT)
 
 
 def test_a_probe_does_not_undo_a_later_limit() -> None:
-    closure = KeyClosure()
-    closure.close("", 5, now=0)
-    probe = closure.start_probe(5)
-    closure.close("", 60, now=6)
-    closure.end_probe(probe, 7)
-    assert closure.compute_wait(7) == 59
+    timer = ProbeTimer()
+    timer.pause("", 5, now=0)
+    probe = timer.start_probe(5)
+    timer.pause("", 60, now=6)
+    timer.end_probe(probe, 7)
+    assert timer.compute_wait(7) == 59
 
 
 def test_a_limit_without_a_time_doubles_the_pause_until_a_probe_succeeds() -> None:
-    closure, now, probe = KeyClosure(), 0, ""
+    timer, now, probe = ProbeTimer(), 0, ""
     for pause in (1, 2, 4, 8, 16, 30, 30):
-        closure.close(probe, None, now)
-        closure.close("", None, now)
-        assert closure.compute_wait(now) == pause
+        timer.pause(probe, None, now)
+        timer.pause("", None, now)
+        assert timer.compute_wait(now) == pause
         now += pause
-        probe = closure.start_probe(now)
-    closure.end_probe(probe, now)
-    closure.close("", None, now)
-    assert closure.compute_wait(now) == 1
+        probe = timer.start_probe(now)
+    timer.end_probe(probe, now)
+    timer.pause("", None, now)
+    assert timer.compute_wait(now) == 1
 
 
 @pytest.fixture(scope="module")
@@ -135,7 +135,7 @@ async def test_tasks_wait_for_a_closed_key_of_their_tenant(client: AsyncClient, 
 async def test_the_key_opens_when_its_only_probe_succeeds(
     client: AsyncClient, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.core.scheduling.closed_keys.PROBE_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.core.scheduling.circuit_breaker.PROBE_TIMEOUT", NEVER)
     requests, may_answer = [], asyncio.Event()
 
     async def answer(request: web.BaseRequest) -> web.Response:
