@@ -23,7 +23,7 @@ WORKERS ?= 4
 FORK ?= yes
 PARTS := combinations docs integration node plugins scenarios
 # What depends most on the version of Python: asyncio, processes, annotations and the command line.
-NEWEST_PARTS := integration node/api/test_signature.py node/cli node/client node/execution test_event_loops.py
+NEWEST_PARTS := integration node/api/test_signature.py node/commands/cli node/client node/execution test_event_loops.py
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
 FUZZ_ROUNDS ?= 1
@@ -189,7 +189,7 @@ chaos: $(VENV)/ready demo-sites stress
 	CAMPAIGN=1 $(PYTEST) tests/sim/test_simulation.py tests/sim/test_drain.py tests/sim/test_regions.py tests/sim/test_regions_pause.py
 	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
 		tests/scenarios/test_site_network.py tests/scenarios/test_many_tables.py tests/scenarios/test_single_tasks.py \
-		tests/node/migrate/test_verdicts.py tests/node/migrate/kill_chaos.py \
+		tests/node/commands/migrate/test_verdicts.py tests/node/commands/migrate/kill_chaos.py \
 		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
 
 stress: $(VENV)/ready

@@ -30,7 +30,7 @@ def _run_main(module: str) -> None:
 
 def run_cli() -> None:
     """Run the command `collect`."""
-    _run_main("node.cli")
+    _run_main("node.commands.cli")
 
 
 def run_node() -> None:

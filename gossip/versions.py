@@ -20,15 +20,15 @@ Rules for changing a format that is sent or stored:
     verbatim.
 6.  The version byte in front of a packet, message or envelope changes only with the framing itself. All nodes
     keep sending the old one until the mesh speaks the new protocol.
-7.  Rules 1 and 3 also hold on disk. Any other change raises `node.files.FORMAT` or the version in the file's
-    header. An older program then refuses the file, says why and changes nothing.
+7.  Rules 1 and 3 also hold on disk. Any other change raises `node.base.data_directory.FORMAT` or the version in the
+    file's header. An older program then refuses the file, says why and changes nothing.
 
 Only neighbouring versions share a mesh. An older node stops when it joins and sees our `oldest`, and so does this node
 when it joins a mesh that has one (`node.runtime.stop_conditions`).
 
-A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, once
-for each release. It gets a *gate* that names this protocol; see `node.spec.upgrade_gates`. A gate expires when
-`OLDEST_PROTOCOL` reaches its number, and a test then fails until it is deleted.
+A feature that the previous version would mishandle raises `PROTOCOL`, `node.base.data_directory.FORMAT` and
+`FORMAT_PROTOCOL`, once for each release. It gets a *gate* that names this protocol; see `node.spec.upgrade_gates`. A
+gate expires when `OLDEST_PROTOCOL` reaches its number, and a test then fails until it is deleted.
 """
 
 PROTOCOL = 10

@@ -7,29 +7,21 @@ The mesh, from the network to a running plugin (see docs/internals/mesh.md):
     core/       decides, without I/O, which job runs where and when, and who holds a lock
     runtime/    carries out those decisions on the network and the disk
     execution/  runs the jobs: source, transforms and sinks, in worker processes
-    remote/     connects a job to a sink that runs on another node
 
 What a node offers:
 
     api/        the HTTP server, on which the services declare their operations
     services/   one module or folder for each feature of the HTTP API
+    features/   the features that reach through several layers, such as targets and sites
     spec/       checks a task, and says what it means
     config/     node.toml
 
-Features that reach through several layers:
+Below and above these:
 
-    copy/       `collect copy`: one task on a private node, inside the command
-    diff/       compares a source with its copy
-    migrate/    moves the database of an application
-    targets/    one task that reads many places
-    sites/      nodes in other networks, which only dial out
-    backup/     the format of backups
+    base/       the vocabulary that all folders import: addresses, clocks, logs, problems and calls
+    startup/    builds a node from its parts
+    commands/   `collect` and its commands; no running node needs them
 
-The commands:
-
-    cli/        their options and their output
-    terminal/   prompts, tables and exit codes
-    logins/     the user's own passwords, keys and connections
-
-`local_node` and `app` build a node from its parts.
+Three modules join the folders. `service` says what a service is and may use, `job_catalog` which function handles each
+kind of job, and `replication_slots` lets services and sites measure and drop the slots of change streams.
 """

@@ -12,7 +12,7 @@ from collect_node.platform import find_unsupported
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
 from collect_node.platform.machine import is_root_user
 from collect_node.platform.processes import replace_process
-from node.cli.node_flags import (
+from node.commands.cli.node_flags import (
     JOIN_VARIABLE,
     UPSTREAM_VARIABLE,
     NodeFlags,
@@ -21,12 +21,12 @@ from node.cli.node_flags import (
     run_setup,
     strip_join_token,
 )
+from node.commands.terminal.startup import announce_start
 from node.config.config import Config, ConfigError, load_config
-from node.systemd import extend_watchdog, feed_watchdog, notify_systemd
-from node.terminal.startup import announce_start
+from node.startup.systemd import extend_watchdog, feed_watchdog, notify_systemd
 
 if TYPE_CHECKING:
-    from node.app import NodeApp
+    from node.startup.app import NodeApp
 
 ROOT_WARNING = (
     "this node runs as root, so its plugins and programs can do anything on this host; give it a user of its own"
@@ -62,18 +62,18 @@ def main(argv: Sequence[str] | None = None) -> None:
 def _run_node(config: Config, flags: NodeFlags) -> int:
     announce_ready = announce_start(config.http.bind.port)
 
-    from node.tuning import check_open_file_limit, tune_interpreter
+    from node.base.tuning import check_open_file_limit, tune_interpreter
 
     tune_interpreter()
 
-    from node.files import CannotStart
+    from node.base.data_directory import CannotStart
+    from node.features.sites.uplink.startup import prepare_site
     from node.mesh.membership.join_server import JoinFailed
     from node.mesh.transport.base import CannotBind
     from node.mesh.transport.gate import InsecureLibzmq
     from node.security.join_tokens import BadToken
     from node.security.keys import BadKey
     from node.security.roster import BadRoster
-    from node.sites.uplink.startup import prepare_site
     from state.storage.log import LogDamaged, UnreadableStorage
 
     refusals = (CannotStart, BadKey, BadRoster, BadToken, CannotBind, JoinFailed, InsecureLibzmq, UnreadableStorage)
@@ -113,9 +113,9 @@ async def _serve_until_stopped(
     config: Config, token: str | None, announce_ready: Callable[[], None], *, salvage: bool
 ) -> int:
     """Run the node, and start it again whenever it needs a new address or boot. Returns the exit code."""
-    from node.app import NodeApp
+    from node.base.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
     from node.mesh.membership.own_address import OwnAddress
-    from node.tuning import MAX_NODE_SWEEP_BLOCKS, freeze_loaded_objects, schedule_garbage_sweeps
+    from node.startup.app import NodeApp
 
     own_address = OwnAddress()
     app = NodeApp(config, join=token, salvage=salvage, own_address=own_address)
@@ -147,7 +147,7 @@ async def _serve_until_stopped(
 async def _start_node(app: "NodeApp") -> None:
     import structlog
 
-    from node.app import NO_ROOT_WARNING
+    from node.startup.app import NO_ROOT_WARNING
 
     started = await app.start()
     kind = "a new mesh" if started.founded else f"mesh {started.cluster.mesh_id}"
@@ -185,7 +185,7 @@ def configure_logging(config: Config) -> None:
     """Write all logs to standard error as text or JSON, including the logs of other libraries."""
     import structlog
 
-    from node.logs import mask_fields
+    from node.base.logs import mask_fields
 
     level = getattr(logging, config.log.level.upper())
     shared: list[structlog.typing.Processor] = [

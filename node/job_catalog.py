@@ -34,7 +34,7 @@ async def handle_job(run: JobRun) -> JobReport:
 
 def create_targets_source(task: JobPlugins) -> Source:
     """Create the source of a task whose targets form one result. A process gives this function to its `PluginHost`."""
-    from node.targets.one_result.source import TargetsSource
+    from node.features.targets.one_result.source import TargetsSource
 
     return TargetsSource(task)
 
@@ -49,12 +49,12 @@ def find_handler(info: JobInfo) -> JobHandler:
         raise Permanent(problem, code="kind") from None
 
     if is_diff_task(info.spec) and kind not in _SESSION_KINDS:
-        from node.diff.jobs.job import compare_task
+        from node.features.diff.job import compare_task
 
         return compare_task
 
     if info.spec.has_target_scopes and kind in _KINDS_OF_TARGET_RUNS:
-        from node.targets.jobs import run_targets_job
+        from node.features.targets.jobs import run_targets_job
 
         return run_targets_job
 
@@ -78,7 +78,7 @@ def _find_kind_handler(kind: JobKind) -> JobHandler:  # noqa: C901 -- a table, w
             return handlers.warm_plugins
 
         case JobKind.TRY:
-            from node.targets.trial import narrow_to_target
+            from node.features.targets.trial import narrow_to_target
 
             return functools.partial(handlers.try_task, choose_target=narrow_to_target)
         case JobKind.BACKLOG:
@@ -104,28 +104,28 @@ def _find_kind_handler(kind: JobKind) -> JobHandler:  # noqa: C901 -- a table, w
             return handlers.discard_run
 
         case JobKind.RECEIVE:
-            from node.sites.jobs.receiver import receive_deliveries
+            from node.features.sites.jobs.receiver import receive_deliveries
 
             return receive_deliveries
         case JobKind.SERVE_SOURCE:
-            from node.diff.jobs.source_server import serve_source
+            from node.features.diff.source_server import serve_source
 
             return serve_source
 
         case JobKind.LIST_TARGETS:
-            from node.targets.requests import list_targets
+            from node.features.targets.requests import list_targets
 
             return handlers.build_sink_handler(list_targets)
         case JobKind.ERASE_TARGET:
-            from node.targets.requests import erase_target
+            from node.features.targets.requests import erase_target
 
             return handlers.build_sink_handler(erase_target)
         case JobKind.INSPECT_TARGETS:
-            from node.targets.inspection import inspect_tables
+            from node.features.targets.inspection import inspect_tables
 
             return handlers.build_sink_handler(inspect_tables)
         case JobKind.TARGET_SLOTS:
-            from node.targets.replication_slots import handle_slots
+            from node.features.targets.replication_slots import handle_slots
 
             return handlers.build_sink_handler(handle_slots)
 

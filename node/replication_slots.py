@@ -12,7 +12,8 @@ from collect_node.plugin import FollowsLog
 from collect_node.schema.spec import Seconds, StreamSpec, TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
-from node.calls import Call, R, handles
+from node.base.calls import Call, R, handles
+from node.base.problems import Refused, build_refusal
 from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.protocol.wire import WireJob, pack_job, unpack_job
@@ -27,7 +28,6 @@ from node.execution.host.job_calls import (
     TargetReplicationSlot,
 )
 from node.execution.jobs.backlog import BacklogJob
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task_name

@@ -16,8 +16,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeVar, c
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, CallHandler, ChangeAuthor, CreatedToken, ReadClock, RecordNewToken, find_handlers
-from node.clock import read_wall_ms
+from node.base.calls import Call, CallHandler, ChangeAuthor, CreatedToken, ReadClock, RecordNewToken, find_handlers
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
@@ -27,8 +29,6 @@ from node.core.scheduling.results import RunCounters
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
-from node.logs import get_logger
-from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc, run_concurrently
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
@@ -44,7 +44,7 @@ from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.roster import Roster
 from node.security.shared_records import R, SharedRecords
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.network.net import NetworkRules
 
 if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol

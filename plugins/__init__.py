@@ -27,18 +27,8 @@ The families on which several of them build:
     lakes/       what the formats of lake tables share
     changes/     change data capture: what the sources for the logs of all databases share
 
-The node finds plugins, and learns what they can do, through these modules:
-
-    registry      finds the installed plugins by kind and name
-    entry_points  reads the entry points of the installed packages
-    versions      orders the versions of a plugin
-    extras        the optional libraries, and which of them are installed
-    traits        what the node knows about a built-in plugin without importing it
-    outlines      describes an outside plugin to the nodes that lack it
-    maturity      marks each plugin and platform as stable, beta or experimental
-    capabilities  the capabilities that only built-in plugins have
-
-Any plugin may import those, and everything in `shared/`.
+The node finds plugins, and learns what they can do, through `catalog/`. Any plugin may import that, and everything
+in `shared/`.
 
 The contract that plugins implement is `collect_node.plugin`. Everything here may import it, and nothing here imports
 the node. One entry point in `pyproject.toml` names each plugin.

@@ -22,7 +22,7 @@ from collect_node.plugin import (
     SinkContext,
     Source,
 )
-from plugins.capabilities import CommitsGroups, RunCommit
+from plugins.catalog.capabilities import CommitsGroups, RunCommit
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 MAX_CELLS = 500_000

@@ -8,7 +8,7 @@ from typing import NewType, TypeVar
 
 import msgspec
 
-from collect_node._plugin.nesting import check_packed_depth
+from collect_node._data.nesting import check_packed_depth
 from gossip.identity import Boot, NodeId
 from gossip.member import MAX_BOOT
 

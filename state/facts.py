@@ -26,8 +26,8 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 import msgspec
 import xxhash
 
+from collect_node._data.nesting import check_packed_depth
 from collect_node._plugin.faults import Fault
-from collect_node._plugin.nesting import check_packed_depth
 from collect_node._plugin.notices import Notices, merge_notices
 from collect_node._plugin.old_texts import add_old_fault, convert_old_notices
 from sharding.ownership import NonNegativeInt, Token

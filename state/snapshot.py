@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from collect_node._plugin.nesting import check_packed_depth
+from collect_node._data.nesting import check_packed_depth
 from state.facts import FactKind
 
 VERSION = 1

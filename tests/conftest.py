@@ -22,7 +22,7 @@ from _pytest.faulthandler import fault_handler_stderr_fd_key
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from node.tuning import freeze_loaded_objects
+from node.base.tuning import freeze_loaded_objects
 from plugins.files.stores import uploads
 from tests.support.distribution import distribute_tests
 from tests.support.event_loops import patch_event_loops

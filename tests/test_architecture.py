@@ -17,15 +17,15 @@ import pytest
 
 from collect_node._plugin.remedies import TASK_WORDING
 from collect_node.plugin import Sink, Source, Transform
-from node.copy.messages import STREAM_WORDING
-from node.diff.addresses import DIFF_WORDING
+from node.commands.copy.messages import STREAM_WORDING
+from node.commands.diff import DIFF_WORDING
+from node.commands.migrate.session import MIGRATION_WORDING
 from node.execution.host.one_result import OneResultSource
-from node.migrate.session import MIGRATION_WORDING
-from node.targets.one_result.source import TargetsSource
-from plugins.entry_points import read_entry_points
+from node.features.targets.one_result.source import TargetsSource
+from plugins.catalog.entry_points import read_entry_points
+from plugins.catalog.traits import TRAITS, PluginTraits
 from plugins.sql.database import Database, DatabaseRole
 from plugins.sql.url import load_dialects
-from plugins.traits import TRAITS, PluginTraits
 
 pytestmark = pytest.mark.costly
 
@@ -35,22 +35,21 @@ EXAMPLE = ROOT / "examples" / "ftp"
 IMPURE_MODULES = {
     "aiohttp", "asyncio", "concurrent", "ctypes", "fcntl", "glob", "io", "logging", "multiprocessing", "os", "pathlib",
     "psutil", "queue", "secrets", "select", "selectors", "shutil", "signal", "socket", "ssl", "structlog", "subprocess",
-    "sys", "tempfile", "threading", "time", "urllib", "uuid", "uvloop", "zmq", "node.logs",
+    "sys", "tempfile", "threading", "time", "urllib", "uuid", "uvloop", "zmq", "node.base.logs",
 }  # fmt: skip
 """Modules that use the clock, the disk, the network, threads or randomness."""
 
 IMPORT_ORDER = (
     "collect_node", "gossip", "sharding", "state", "plugins",
-    "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
-    "node.site_calls", "node.systemd",
-    "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.mesh",
-    "node.mesh.transport", "node.mesh.membership", "node.core",
-    "node.backup", "node.remote", "node.row_comparison", "node.execution",
-    "node.targets", "node.sites.protocol", "node.sites.jobs", "node.diff", "node.job_catalog", "node.execution.workers",
-    "node.runtime", "node.api", "node.service", "node.replication_slots",
-    "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
-    "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.migrate",
-    "node.cli", "node.__main__",
+    "node.base", "node.spec", "node.config", "node.security", "node.mesh", "node.mesh.transport",
+    "node.mesh.membership", "node.core",
+    "node.features", "node.features.backup", "node.execution.remote", "node.execution.row_comparison", "node.execution",
+    "node.features.targets", "node.features.sites.protocol", "node.features.sites.jobs", "node.features.diff",
+    "node.job_catalog", "node.execution.workers",
+    "node.runtime", "node.api", "node.service", "node.replication_slots", "node.features.sites", "node.services",
+    "tui", "node.startup",
+    "node.commands", "node.commands.terminal", "node.commands.logins", "node.commands.local_job", "node.commands.copy",
+    "node.commands.diff", "node.commands.migrate", "node.commands.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
 
@@ -65,7 +64,7 @@ LAYERS = {
     "sharding": ("sharding", "gossip", "msgspec", "xxhash"),
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
-        "xxhash", "collect_node._plugin.faults", "collect_node._plugin.notices", "collect_node._plugin.nesting",
+        "xxhash", "collect_node._plugin.faults", "collect_node._plugin.notices", "collect_node._data.nesting",
         "collect_node._plugin.old_texts",
     ),
     "plugins": (
@@ -166,8 +165,8 @@ def find_import_unit(module: str) -> str:
 
 
 def find_folder(module: str) -> str:
-    """Loose files of `node` count as folders of their own."""
-    is_loose = module.count(".") == 1 and module.startswith("node.")
+    """Loose files of `node` and of `node.commands` count as folders of their own."""
+    is_loose = module.rpartition(".")[0] in ("node", "node.commands")
     return module if is_loose or (ROOT / module.replace(".", "/")).is_dir() else module.rpartition(".")[0]
 
 
@@ -186,7 +185,7 @@ def test_a_core_is_pure(path: Path) -> None:
     reached |= {
         module
         for module, _ in list_imports(path)
-        if is_below(module, ("collect_node.platform", "node.clock", "node.files", "state.storage"))
+        if is_below(module, ("collect_node.platform", "node.base.clock", "node.base.data_directory", "state.storage"))
     }
     assert not reached, f"imports {sorted(reached)}"
     nodes = list(ast.walk(parse_source(path)))
@@ -211,6 +210,13 @@ def test_folders_import_only_what_stands_before_them() -> None:
         if IMPORT_ORDER.index(find_import_unit(other)) > IMPORT_ORDER.index(find_import_unit(module))
     ]
     assert not wrong, "\n".join(sorted(wrong))
+
+
+def test_the_architecture_page_shows_the_folders_of_the_node() -> None:
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
+    picture = page.split("```")[1]
+    folders = {path.parent.name for path in (ROOT / "node").glob("*/__init__.py")}
+    assert set(re.findall(r"node/(\w+)", picture)) == folders
 
 
 def test_no_class_of_an_sql_dialect_has_over_forty_public_methods() -> None:
@@ -333,7 +339,7 @@ def test_services_do_not_import_each_other() -> None:
 
 
 def test_other_services_only_call_the_services_of_sites() -> None:
-    services = ("node.sites.main", "node.sites.uplink")
+    services = ("node.features.sites.main", "node.features.sites.uplink")
     for module, others in build_import_graph().items():
         if is_below(module, ("node.services", *services)) and module != "node.services.catalog":
             assert {*map(find_folder, others)} & {*services} <= {find_folder(module)}, module
@@ -341,7 +347,7 @@ def test_other_services_only_call_the_services_of_sites() -> None:
 
 def test_only_processes_that_run_jobs_import_the_job_catalog() -> None:
     users = {module for module, others in build_import_graph().items() if "node.job_catalog" in others}
-    assert users == {"node.execution.workers.worker", "node.local_job"}
+    assert users == {"node.execution.workers.worker", "node.commands.local_job"}
 
 
 def test_the_engine_knows_the_traits_of_the_source_of_targets() -> None:
@@ -589,7 +595,7 @@ def list_literals(node: ast.AST, constants: dict[str, ast.expr]) -> list[object]
 
 
 def test_the_node_does_not_compare_the_name_of_a_plugin(product: SyntaxNodes) -> None:
-    """It asks the plugin's class or `System`, or `plugins.traits`."""
+    """It asks the plugin's class or `System`, or `plugins.catalog.traits`."""
     kinds = (ast.Assign, ast.Compare, ast.Match)
     nodes = [(path, node) for path, node in product if isinstance(node, kinds) and path.is_relative_to(ROOT / "node")]
     assignments = [node for _, node in nodes if isinstance(node, ast.Assign) and node.col_offset == 0]

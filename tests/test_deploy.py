@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from node.config.config import load_config
-from node.systemd import START_MICROSECONDS, extend_watchdog, notify_systemd
+from node.startup.systemd import START_MICROSECONDS, extend_watchdog, notify_systemd
 from tests.scenarios.mesh import Mesh
 from tests.support.deploy_examples import DEPLOY
 from tests.support.waiting import HANG_TIMEOUT

@@ -13,11 +13,11 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "tui")
 CONVERTERS = {
     "collect_node/_plugin/old_texts.py",
-    "node/backup/objects.py",
-    "node/copy/old_state.py",
+    "node/features/backup/objects.py",
+    "node/commands/copy/old_state.py",
     "node/execution/pipeline/task_identity.py",
-    "node/migrate/old_records.py",
-    "node/sites/protocol/site_versions.py",
+    "node/commands/migrate/old_records.py",
+    "node/features/sites/protocol/site_versions.py",
     "plugins/http/old_positions.py",
     "plugins/kafka/state.py",
 }

@@ -49,7 +49,7 @@ def test_an_import_loads_only_what_it_needs(statement: str, unwanted: set[str]) 
 
 
 def test_the_command_line_and_the_tui_send_no_raw_requests() -> None:
-    paths = [*ROOT.glob("node/cli/*.py"), *ROOT.glob("tui/**/*.py")]
+    paths = [*ROOT.glob("node/commands/cli/*.py"), *ROOT.glob("tui/**/*.py")]
     raw = re.compile(r"\.(request|stream_lines|download_file)\(")
     assert [path.name for path in paths if raw.search(path.read_text())] == []
 

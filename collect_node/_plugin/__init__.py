@@ -8,7 +8,6 @@ client are built on it, and both can be installed without the node.
     blocking      runs the plain methods of a source or a sink in a thread
     capabilities  the optional base classes, such as `Erasable`; `traits` describes a sink by them
     data          records, batches, plans and checkpoints
-    types         the type system; `values` converts values, and `arrow` and `arrow_values` columns
     evolution     fits batches to the columns of a destination
     changes       the batches and positions of change data capture
     copies        reading a destination back and repairing it, for `collect diff`
@@ -27,9 +26,8 @@ client are built on it, and both can be installed without the node.
     state_format  refuses the state that another version has left in a destination
     system        the URLs of a system, for commands, connections and the page
 
-`ordering`, `exact_json`, `times`, `time_zones`, `hosts` and `tree` have tools for cursors, numbers, times, hosts and
-files. `spelling` writes a computed cursor as the source would, and `text_times` recognises times in text.
-`duplicate_keys` finds JSON objects that repeat a key, and `nesting` limits the depth of values.
+`time_zones`, `hosts` and `tree` have tools for time zones, hosts and files, and `duplicate_keys` finds JSON objects
+that repeat a key. Types and values are in `collect_node._data`.
 The node and the client share `functions`, which calls a user's function, and `packing`, which encodes values for
 another process.
 

@@ -34,6 +34,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, get_args
 
 from msgspec.structs import replace
 
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import Field, Schema, Type
+from collect_node._data.values import count_special_numbers, to_json_value
 from collect_node._plugin.blocking import (
     call_in_thread,
     is_asynchronous,
@@ -69,11 +72,8 @@ from collect_node._plugin.data import (
     list_batch_fields,
 )
 from collect_node._plugin.errors import Permanent
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.options import PluginOptions
-from collect_node._plugin.types import Field, Schema, Type
-from collect_node._plugin.values import count_special_numbers, to_json_value
 from collect_node.platform.installation import INTERNAL_PACKAGES
 
 if TYPE_CHECKING:

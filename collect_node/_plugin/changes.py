@@ -26,9 +26,9 @@ from typing import Any, Literal, Protocol
 
 import msgspec
 
+from collect_node._data.types import Schema, Type
 from collect_node._plugin.faults import TABLE_STOPPED, Fault
 from collect_node._plugin.old_texts import add_old_fault
-from collect_node._plugin.types import Schema, Type
 
 CHANGE = "_change"
 CHANGED_AT = "_changed_at"

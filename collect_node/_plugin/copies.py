@@ -13,11 +13,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import Schema, TimeUnit
+from collect_node._data.values import to_json_value
 from collect_node._plugin.data import Batch
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.time_zones import UTC_ZONES, TableZones
-from collect_node._plugin.types import Schema, TimeUnit
-from collect_node._plugin.values import to_json_value
 
 BATCH_RECORDS = 50_000
 BATCH_BYTES = 4 << 20

@@ -11,10 +11,10 @@ from urllib.parse import unquote
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.exact_json import to_text
+from collect_node._data.types import Schema
 from collect_node._plugin.changes import CHANGE, ChangeContext, ChangeStep
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.types import Schema
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -138,7 +138,7 @@ class Columns(Sequence[Record]):
             KeyError: The table has no such column.
 
         """
-        from collect_node._plugin.arrow import list_python_values
+        from collect_node._data.arrow import list_python_values
 
         return list_python_values(self.table[name])
 
@@ -152,7 +152,7 @@ class Columns(Sequence[Record]):
             One new dict for each row.
 
         """
-        from collect_node._plugin.arrow import list_json_values
+        from collect_node._data.arrow import list_json_values
 
         return self._zip_values([list_json_values(column) for column in self.table.slice(0, limit).columns])[:limit]
 

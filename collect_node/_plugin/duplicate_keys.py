@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node._data.exact_json import JsonText, from_json
+from collect_node._data.types import NESTED_KINDS, NULL, Field, Type
 from collect_node._plugin.data import Columns, Record
-from collect_node._plugin.exact_json import JsonText, from_json
-from collect_node._plugin.types import NESTED_KINDS, NULL, Field, Type
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -146,7 +146,7 @@ def count_arrow_duplicate_keys(column: "pa.Array | pa.ChunkedArray") -> int:
     """Count the JSON texts that repeat a key, at any depth of an Arrow array."""
     import pyarrow as pa
 
-    from collect_node._plugin.arrow_values import ColumnConverter
+    from collect_node._data.arrow_values import ColumnConverter
 
     if "arrow.json" not in str(column.type):
         return 0

@@ -43,18 +43,11 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.context import PluginContext
-from collect_node._plugin.data import Batch, Columns, Record
-from collect_node._plugin.duplicate_keys import parses_json_text, report_duplicate_keys
-from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
-from collect_node._plugin.exact_json import JsonText, from_json, to_json
-from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
-from collect_node._plugin.remedies import SetOption
-from collect_node._plugin.text_times import INSTANT_KINDS, has_zone, infer_time_type, parse_times
-from collect_node._plugin.time_zones import UTC, TableZones, ZoneUse, find_clock_change, needs_conversion
-from collect_node._plugin.types import Field, Schema, Type
-from collect_node._plugin.values import (
+from collect_node._data import types
+from collect_node._data.exact_json import JsonText, from_json, to_json
+from collect_node._data.text_times import INSTANT_KINDS, has_zone, infer_time_type, parse_times
+from collect_node._data.types import Field, Schema, Type
+from collect_node._data.values import (
     ZERO_DATE,
     SpecialHandler,
     build_converter,
@@ -65,6 +58,13 @@ from collect_node._plugin.values import (
     is_special_number,
     widen_for_values,
 )
+from collect_node._plugin.context import PluginContext
+from collect_node._plugin.data import Batch, Columns, Record
+from collect_node._plugin.duplicate_keys import parses_json_text, report_duplicate_keys
+from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
+from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
+from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.time_zones import UTC, TableZones, ZoneUse, find_clock_change, needs_conversion
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -368,7 +368,7 @@ class SchemaEvolution:
         """
         if not isinstance(batch.records, Columns):
             return None
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         if any(map(self._may_spell_times, batch.schema.fields)):
             return None
@@ -434,7 +434,7 @@ class SchemaEvolution:
 
     def _cast_column(self, values: "pa.ChunkedArray", field: Field, column: Field) -> "pa.ChunkedArray | None":
         """Cast the values to the type of their column, with null for markers such as "NA". None: a value may misfit."""
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         null_texts = _list_null_texts(field, column) if values.type == "string" else ()
         # An interval takes any text, so the cast would succeed and keep the markers.

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.msgpack import Ext
 
+from collect_node._data.exact_json import JsonText
 from collect_node._plugin.data import Record
-from collect_node._plugin.exact_json import JsonText
 from collect_node._plugin.packing import FIRST_FREE_CODE, ValueCodec
 from collect_node.platform.installation import INTERNAL_ROOT
 
@@ -89,7 +89,7 @@ class _MessageCodec(ValueCodec):
         if isinstance(value, FunctionFault):
             return Ext(_FAULT, self.encode(vars(value)))
         if hasattr(value, "__arrow_c_stream__"):
-            from collect_node._plugin.arrow import serialize_table
+            from collect_node._data.arrow import serialize_table
 
             return Ext(_TABLE, serialize_table(value))
         return super().pack_other(value)

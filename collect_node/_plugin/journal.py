@@ -15,10 +15,11 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.exact_json import from_json, to_json
+from collect_node._data.types import Field
 from collect_node._plugin.bookmarks import advance_bookmarks
 from collect_node._plugin.data import Checkpoint, Position, RunSummary, SinkContext, SinkHistory
 from collect_node._plugin.errors import Permanent, Retryable
-from collect_node._plugin.exact_json import from_json, to_json
 from collect_node._plugin.runs import (
     Publication,
     build_superseded_error,
@@ -28,7 +29,6 @@ from collect_node._plugin.runs import (
     require_position,
 )
 from collect_node._plugin.tables import STREAM_PLACEHOLDER, OnDelete, choose_on_delete, merge_fields
-from collect_node._plugin.types import Field
 
 Staged = TypeVar("Staged")
 """How a sink finds hidden rows again, such as the name of a staging table. msgspec must be able to encode it."""

@@ -4,13 +4,13 @@ import contextlib
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import Field, Schema
+from collect_node._data.values import convert_value, to_json_value
 from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node._plugin.data import Batch, Record
 from collect_node._plugin.errors import RecordError, RecordsRefused
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.types import Field, Schema
-from collect_node._plugin.values import convert_value, to_json_value
 
 _MAX_SEARCHED_ROWS = 20_000
 

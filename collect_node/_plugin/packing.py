@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 from msgspec.msgpack import Ext
 
+from collect_node._data.exact_json import JsonText
 from collect_node._plugin.data import Record
-from collect_node._plugin.exact_json import JsonText
 
 _PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
 _DECIMAL, _DATETIME, _DATE, _TIME, _DURATION, _UUID, _JSON, _INTEGER, _TEXT, FIRST_FREE_CODE = range(10)

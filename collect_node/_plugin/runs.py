@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.data import Position, RunSummary
 from collect_node._plugin.errors import Permanent, PositionMoved
 

@@ -5,12 +5,12 @@ from typing import Annotated, Literal
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.types import Field
 from collect_node._plugin.context import SITE
 from collect_node._plugin.errors import Permanent, Retryable
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.remedies import Phrase, SetOption
-from collect_node._plugin.types import Field
 
 RESERVED_NAME = "the name is reserved, so it was stored as {}"
 """What the user is told after `rename_reserved_field`."""

@@ -12,11 +12,11 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.text_times import has_zone
+from collect_node._data.values import build_instant
 from collect_node._plugin.errors import Permanent
 from collect_node._plugin.remedies import SetOption
-from collect_node._plugin.text_times import has_zone
-from collect_node._plugin.values import build_instant
 
 if TYPE_CHECKING:
     from collect_node._plugin.data import SinkHistory

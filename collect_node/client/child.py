@@ -28,8 +28,8 @@ class ChannelClosed(Exception):
 
 def find_command(executable: Address | None) -> list[str]:
     """Return the words that start `collect`. Raises NotInstalled."""
-    if executable is None and Path(INTERNAL_ROOT, "node", "cli", "copy").is_dir():
-        return [sys.executable, "-P", "-m", "collect_node.launcher", "node.cli"]
+    if executable is None and Path(INTERNAL_ROOT, "node", "commands", "copy").is_dir():
+        return [sys.executable, "-P", "-m", "collect_node.launcher", "node.commands.cli"]
     if path := shutil.which(executable or "collect"):
         return [path]
     raise NotInstalled(None if executable is None else os.fspath(executable))

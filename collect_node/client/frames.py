@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import arrow
-from collect_node._plugin.arrow_values import check_unique_names
-from collect_node._plugin.times import format_interval
-from collect_node._plugin.types import Type
-from collect_node._plugin.values import choose_decimal_type
+from collect_node._data import arrow
+from collect_node._data.arrow_values import check_unique_names
+from collect_node._data.times import format_interval
+from collect_node._data.types import Type
+from collect_node._data.values import choose_decimal_type
 from collect_node.client.errors import InvalidInput
 
 PIECE_BYTES = 4 << 20

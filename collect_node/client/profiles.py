@@ -12,10 +12,10 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.types import Field, Type
+from collect_node._data.values import choose_commonest_type, infer_type
 from collect_node._plugin.evolution import MAX_FIELDS
-from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import choose_commonest_type, infer_type
 from collect_node.client.rows import NanosecondText
 
 _NUMBER_KINDS = {*types.INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"}

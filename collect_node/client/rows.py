@@ -1,4 +1,4 @@
-"""Turns a row into a dict whose values have the classes of `collect_node._plugin.types`.
+"""Turns a row into a dict whose values have the classes of `collect_node._data.types`.
 
 The result shares no list or dict with the row, because a generator may change its row and yield it again.
 """
@@ -16,10 +16,10 @@ from decimal import Decimal
 from pathlib import PurePath
 from typing import Any
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.exact_json import JsonText
+from collect_node._data.types import Type
 from collect_node._plugin.data import Record
-from collect_node._plugin.exact_json import JsonText
-from collect_node._plugin.types import Type
 
 _NAME_CLASSES = frozenset({str})
 _PLAIN_CLASSES = frozenset({type(None), bool, int, float, str, bytes, Decimal, uuid.UUID, dt.date, dt.timedelta})

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from collect_node._data.types import Schema
 from collect_node._plugin.data import Record
 from collect_node._plugin.evolution import MAX_FIELDS, transpose_records
 from collect_node._plugin.packing import ValueCodec
-from collect_node._plugin.types import Schema
 from collect_node.client.child import ChannelClosed, CopyProcess
 from collect_node.client.errors import InvalidInput
 from collect_node.client.profiles import ColumnProfile
@@ -245,7 +245,7 @@ class _DataSender:
     def _add_piece(self, piece: "Piece") -> None:
         import pyarrow as pa
 
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         objects = {}
         arrays = {}

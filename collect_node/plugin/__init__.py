@@ -6,6 +6,10 @@ have the contract tests for it. These names stay compatible within a major versi
 See "Writing a plugin" in the documentation for a guide, and "Plugin API" for the reference.
 """
 
+from collect_node._data.exact_json import JsonText, to_json
+from collect_node._data.ordering import to_sort_key
+from collect_node._data.types import Field, Schema, Type, build_schema, parse_type
+from collect_node._data.values import to_json_value
 from collect_node._plugin.base import AppendSink, Plugin, RecordSource, Sink, Source, Transform
 from collect_node._plugin.blocking import run_async
 from collect_node._plugin.capabilities import (
@@ -55,15 +59,11 @@ from collect_node._plugin.errors import (
     blame_table,
 )
 from collect_node._plugin.evolution import SchemaEvolution
-from collect_node._plugin.exact_json import JsonText, to_json
 from collect_node._plugin.journal import Journal, TableChange
 from collect_node._plugin.options import InvalidOption, PluginOptions, Secret, about, check_url
-from collect_node._plugin.ordering import to_sort_key
 from collect_node._plugin.remedies import SetOption
 from collect_node._plugin.system import System
 from collect_node._plugin.tables import check_added_values, explain_kept_rows
-from collect_node._plugin.types import Field, Schema, Type, build_schema, parse_type
-from collect_node._plugin.values import to_json_value
 
 __all__ = [  # noqa: RUF022 -- by subject
     # base classes

@@ -20,6 +20,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.types import Schema, build_schema
 from collect_node._plugin.bookmarks import CURSOR_MOVED, decode_bookmarks
 from collect_node._plugin.changes import CHANGE, ChangeStep
 from collect_node._plugin.context import SITE, Scope
@@ -27,7 +28,6 @@ from collect_node._plugin.copies import CopyContext, Repair, RowSelection, diges
 from collect_node._plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node._plugin.options import PluginUsage
-from collect_node._plugin.types import Schema, build_schema
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.testing import TASK_ID, make_context
 

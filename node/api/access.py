@@ -13,7 +13,7 @@ from collect_node.schema.access import ROLES
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import Caller, get_caller
 from node.api.route import Route
-from node.problems import Refused, build_refusal
+from node.base.problems import Refused, build_refusal
 from node.security.access_tokens import AccessTokens, is_token_damaged
 
 CHECK_INTERVAL = 0.25

@@ -16,7 +16,7 @@ from node.api.context import CONTEXT, RECEIVED_AT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM, EarlyResponse
 from node.api.route import ROUTES, Route
-from node.problems import Refused, build_problem
+from node.base.problems import Refused, build_problem
 
 log = logging.getLogger(__name__)
 

@@ -22,9 +22,9 @@ from node.api.access import TokenClients, explain_unknown_token, require_role, r
 from node.api.context import CALLER, VERIFIER, Caller
 from node.api.route import get_route
 from node.api.sessions import SessionClients, read_session_proof
-from node.clock import read_boottime
-from node.files import CannotStart
-from node.problems import Refused, build_refusal
+from node.base.clock import read_boottime
+from node.base.data_directory import CannotStart
+from node.base.problems import Refused, build_refusal
 from node.security.access_tokens import PREFIX, hash_access_token
 from node.security.keys import ClusterKey
 from state.storage.durable import replace_file

@@ -5,7 +5,7 @@ import logging
 import ssl
 from pathlib import Path
 
-from node.files import CannotStart
+from node.base.data_directory import CannotStart
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from aiohttp import web
 
-from node.problems import build_refusal
+from node.base.problems import build_refusal
 
 FREE_BODY_BYTES = 64 * 1024
 """Bytes of each body that do not count against `MAX_BUFFERED_BYTES`. This is the size of the largest task."""

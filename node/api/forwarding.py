@@ -20,8 +20,8 @@ from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import CALLER, CHANGE, Caller, get_caller, get_request_id
 from node.api.response import EarlyResponse
 from node.api.route import Route
-from node.calls import Call
-from node.problems import Refused, build_problem
+from node.base.calls import Call
+from node.base.problems import Refused, build_problem
 
 FORWARDED_HEADERS = ("Accept", "Content-Type", "If-Match")
 """The headers that routes read, besides the idempotency key. Tokens and cookies never leave the first node."""

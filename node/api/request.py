@@ -13,7 +13,7 @@ from node.api.connections import CONNECTIONS, FREE_BODY_BYTES
 from node.api.context import Caller
 from node.api.response import TOML
 from node.api.signature import From, Param
-from node.problems import build_parameter_error, build_refusal, build_validation_error
+from node.base.problems import build_parameter_error, build_refusal, build_validation_error
 from node.spec.check import convert_fields, parse_json
 from node.spec.model import RequestBody
 from node.spec.problems import SpecProblems, find_closest_word

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from node.api.context import get_caller
 from node.api.route import get_route
-from node.problems import build_refusal
+from node.base.problems import build_refusal
 
 TURN_SECONDS = 0.05
 """A tenant's requests may begin for this long after its first one in a turn."""

@@ -8,12 +8,12 @@ from typing import NamedTuple
 from aiohttp import http_exceptions, web
 
 from collect_node.platform.processes import raise_open_file_limit
-from node.address import WILDCARDS, choose_advertised_address, join_address
 from node.api.acceptor import Acceptor
 from node.api.certificate import Certificate
 from node.api.connections import CONNECTIONS
+from node.base.address import WILDCARDS, choose_advertised_address, join_address
+from node.base.data_directory import CannotStart
 from node.config.config import HttpConfig
-from node.files import CannotStart
 
 IDLE_TIMEOUT = 60.0
 """Seconds that a connection may stay open without sending complete headers. aiohttp's own default is an hour."""

@@ -24,9 +24,9 @@ from aiohttp import web
 
 from gossip.identity import NodeId
 from node.api.connections import CONNECTIONS
-from node.calls import Call, handles
-from node.clock import read_boottime
-from node.problems import Refused, build_refusal
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ import msgspec
 from aiohttp import web
 
 from node.api.context import Caller, get_caller
-from node.problems import build_parameter_error
+from node.base.problems import build_parameter_error
 
 _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 _SOURCES = {"path": "match_info", "query": "query", "header": "headers"}

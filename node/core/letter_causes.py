@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from collect_node.grouping import group_by
 from collect_node.schema.tasks import DeadLetterGroup, DeadLetterItem
-from node.error_summary import normalize_error
+from node.base.error_summary import normalize_error
 
 MAX_EXAMPLES = 5
 MAX_GROUPS = 200

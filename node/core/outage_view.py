@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from collect_node._plugin.faults import REMEDY_SEPARATOR, put_reason_first
 from collect_node.schema.batches import BatchOutage
+from node.base.error_summary import OUTPUT_SEPARATOR, elide_url_paths
 from node.core.scheduling.outages import Outage, Outages
 from node.core.scheduling.server_keys import list_credentials, name_server
-from node.error_summary import OUTPUT_SEPARATOR, elide_url_paths
 from node.spec.proxies import format_add_command
 
 MAX_SUMMARY_LENGTH = 400

@@ -1,6 +1,6 @@
 """A planned stream as the API shows it. Workers use this module, so it must not import the scheduler."""
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.schema.tasks import StreamStatus
 from state.facts import StreamPlan
 

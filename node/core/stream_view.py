@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.schema.tasks import RecordCounts, Run, StreamStatus, Task
 from node.core.plan_view import describe_stream_plan
 from node.core.scheduling.shards import OPEN_STATES

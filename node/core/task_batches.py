@@ -27,10 +27,10 @@ from collect_node.grouping import group_by
 from collect_node.schema.batches import BatchFailure, BatchOutage, BatchRejection, BatchState, BatchStatus, BatchWarning
 from gossip.identity import NodeId
 from gossip.member import MemberState
+from node.base.error_summary import normalize_error
 from node.core.letter_causes import explain_letters, group_letters
 from node.core.machine import Core
 from node.core.task_view import TaskReader, format_timestamp
-from node.error_summary import normalize_error
 from state.merge import TERMINAL
 
 RATE_WINDOW = 30

@@ -15,11 +15,11 @@ import msgspec
 from pyroaring import BitMap
 
 from collect_node._plugin.faults import Fault
+from node.base.error_summary import normalize_error
 from node.core.change_view import find_change_position
 from node.core.counts import split_bulk_tasks
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader, format_timestamp
-from node.error_summary import normalize_error
 from node.spec.effective import is_recurring_spec
 from sharding.ids import TaskId
 from state import merge

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.faults import Fault
 from collect_node.schema.spec import MANUAL
 from collect_node.schema.tasks import (

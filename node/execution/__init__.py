@@ -18,6 +18,10 @@ Each folder imports only those above it:
     jobs/      the kinds of job: plan, run a shard, publish, preview
     workers/   runs jobs in worker processes
 
-May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.remote`,
-`node.problems` and `node.clock`.
+Two more folders serve the jobs:
+
+    remote/          connects a job to a sink that runs on another node
+    row_comparison/  compares two streams of rows, also if they do not fit into memory
+
+May import `plugins`, `collect_node.schema`, `node.base`, `node.core.protocol` and `node.spec`.
 """

@@ -1,4 +1,4 @@
-"""Carries the calls of `node.calls` between nodes, and decides which node to ask.
+"""Carries the calls of `node.base.calls` between nodes, and decides which node to ask.
 
 A write goes to the home region of its slot. It goes to the copy in another region only while no node of the home region
 is alive. A read is answered in the caller's region if that has a copy, which may be some seconds old.
@@ -14,12 +14,12 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from gossip.identity import NodeId
-from node.calls import Call, CallHandler, decode_call
+from node.base.calls import Call, CallHandler, decode_call
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.messages import RpcResponse
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from plugins.shared.concurrency import cancel_and_wait
 from sharding.slots import get_region, make_slot
 

@@ -14,7 +14,7 @@ import msgspec
 from collect_node.schema.cluster import NODE_COLOURS
 from gossip.identity import NodeId
 from gossip.member import ColourClaim, Member, MemberState
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from state.storage.durable import replace_file
 
 COLOUR_FILE = "colour"

@@ -20,11 +20,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core.counts import SubmissionEnd, find_submission_end
 from node.core.machine import Core
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.storage import Storage
 from node.spec.effective import validate_fact
 from state import snapshot

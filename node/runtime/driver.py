@@ -7,14 +7,14 @@ from typing import Any, Protocol
 
 from gossip.identity import NodeId
 from gossip.member import Member
-from node.clock import read_boottime, read_wall_ms
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import MessageTooLarge
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, Notice, RunJobs, SavePromises, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.core.protocol.messages import BadMessage, ReplicaMessage, UnknownKind
-from node.logs import get_logger
-from node.problems import MessageTooLarge
 from node.runtime.calls import Rpc
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from gossip.identity import NodeId
+from node.base.logs import get_logger
 from node.core.protocol import messages
-from node.logs import get_logger
 from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
 from state.envelope import Writer, chunk_by_size

@@ -26,23 +26,23 @@ from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
 from gossip.member import LIVE, MemberState, Meta
 from gossip.versions import OLDEST_PROTOCOL
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.data_directory import FORMAT, FORMAT_PROTOCOL, DataDirectory
+from node.base.logs import get_logger
+from node.base.problems import build_refusal
 from node.config.config import Config
 from node.core.protocol import messages
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
 from node.execution.host.programs import list_programs
 from node.execution.host.roots import MARKER, UNMARKED, FolderRoots, fingerprint_folder, fingerprint_shared_folder
 from node.execution.host.secrets import Secrets
-from node.files import FORMAT, FORMAT_PROTOCOL, DataDirectory
-from node.logs import get_logger
-from node.problems import build_refusal
 from node.runtime.colours import OwnColour
 from node.runtime.driver import CoreDriver
 from node.security.roster import RosterEntry
 from node.security.secret_catalog import SecretCatalog
 from node.spec.effective import COMPONENTS_SUFFIX
 from node.spec.model import SpecContext
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.slots import get_region
 from state.storage.durable import replace_file
 

@@ -3,7 +3,7 @@
 import contextlib
 from pathlib import Path
 
-from node.logs import get_logger
+from node.base.logs import get_logger
 from state.storage.durable import replace_file
 
 REGION_FILE = "region"

@@ -6,14 +6,14 @@ from collections.abc import Callable, Iterable, Sequence
 from collect_node.schema.cluster import Lock
 from collect_node.schema.tasks import ProblemItem
 from gossip.identity import NodeId
-from node.calls import handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused, build_refusal
 from node.core.machine import Core
 from node.core.protocol.leases import LOCK_PREFIX, LeaseToken
 from node.core.quorum.quorum import ALONE_REMEDY
 from node.core.quorum.request import LeaseResult
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
-from node.problems import Refused, build_refusal
 from node.runtime.driver import CoreDriver
 from node.spec.tenant_grants import qualify_tenant
 from sharding.slots import DEFAULT_REGION, digest_to_slot, hash_name, make_slot

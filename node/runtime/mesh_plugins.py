@@ -7,13 +7,13 @@ from collect_node.plugin import Plugin, Sink, Source
 from gossip.identity import NodeId
 from node.core.machine import Core
 from node.core.protocol.messages import NodeInfo
-from plugins.outlines import build_stand_in
-from plugins.registry import BASES, Registry
-from plugins.versions import rank_version
+from plugins.catalog.outlines import build_stand_in
+from plugins.catalog.registry import BASES, Registry
+from plugins.catalog.versions import rank_version
 
 
 class MeshRegistry(Registry):
-    """The plugins of this node, and a stand-in for each one that only other nodes have; see `plugins.outlines`.
+    """The plugins of this node, and a stand-in for each one that only other nodes have; see `plugins.catalog.outlines`.
 
     Use it for decisions about a stored task, so that they are the same on every replica. Never check a task with it.
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from collect_node.platform.files import CAN_REPLACE_OPEN_FILES, open_descriptor, path_exists, sync_data, write_at
-from node.files import CannotStart
+from node.base.data_directory import CannotStart
 from state.storage.durable import replace_file
 
 MAGIC = b"CMLEASE\x00"

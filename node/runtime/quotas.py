@@ -9,9 +9,9 @@ from typing import NamedTuple
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.tasks import ProblemItem
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.problems import Refused, build_problem
 from node.core.task_view import format_timestamp
-from node.problems import Refused, build_problem
 from node.spec.tenant_grants import UPSTREAM
 
 DAY = 86_400

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from node.base.logs import get_logger
+from node.base.problems import build_refusal
 from node.config.config import KEYS
 from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS, Setting
-from node.logs import get_logger
-from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.revisions import UNSET, Revision, find_effective_revisions
 from node.security.roster import BadRoster

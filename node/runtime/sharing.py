@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from node.problems import Refused, build_problem, build_refusal
+from node.base.problems import Refused, build_problem, build_refusal
 
 if TYPE_CHECKING:
     from node.mesh.membership.enrollment import Enrollment

@@ -12,11 +12,11 @@ import random
 from collections.abc import Callable
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.logs import get_logger
+from node.base.problems import Refused
 from node.core.machine import Core
 from node.core.protocol import messages
-from node.logs import get_logger
-from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.handoff import SlotTransfer
 from state.envelope import Writer

@@ -6,9 +6,9 @@ from collect_node.platform.processes import stop_own_process
 from gossip.effects import Conflict
 from gossip.identity import Boot
 from gossip.member import describe_incompatible_members
-from node.address import get_host
+from node.base.address import get_host
+from node.base.logs import get_logger
 from node.core.machine import Core
-from node.logs import get_logger
 from node.mesh.membership.clone_guard import CloneGuard
 from node.mesh.membership.clones import ORIGINAL_FILE, describe_clone, save_addresses
 from node.security.keys import BadKey, increment_boot

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from collect_node.platform.files import path_exists
-from node.logs import get_logger
+from node.base.logs import get_logger
 from state.envelope import BadEnvelope, Writer
 from state.replay import EnvelopeId, LogGap, LogReplayer
 from state.snapshot import StoredFact

@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 
 from collect_node.platform.files import path_exists
 from collect_node.schema.tasks import LogEntry, LogLevel
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core.protocol.jobs import JobKind, JobReport
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.task_log_file import FUNCTION, GAP, MAX_RUN_BYTES, LineQuery, LoggedRun, LogLine, TaskLogFile
 from plugins.shared.output_lines import FUNCTION_OUTPUT
 from plugins.shared.tables.scopes import name_main_task

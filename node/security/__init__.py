@@ -26,5 +26,5 @@ cannot readmit itself, because an entry that a node sends about itself carries n
 A revocation holds on every node that knows of it. A node that was away learns of it at its first contact with a
 member. The cluster key never travels without the revocation list.
 
-May import: gossip.identity, gossip.member, node.address, node.files, state.storage, msgspec, zmq.
+May import: gossip.identity, gossip.member, node.base, state.storage, msgspec, zmq.
 """

@@ -12,8 +12,8 @@ from pathlib import Path
 import msgspec
 
 from collect_node.platform.files import path_exists
+from node.base.data_directory import CannotStart
 from node.config.config import Config, EncryptionConfig
-from node.files import CannotStart
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
 from state.storage.durable import replace_file
 

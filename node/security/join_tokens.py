@@ -30,7 +30,7 @@ import msgspec
 from zmq.utils import z85
 
 from gossip.identity import NodeId
-from node.address import BadAddress, split_address
+from node.base.address import BadAddress, split_address
 from node.security.keys import MESH_LENGTH, ClusterKey, from_base32, to_base32, unpack_cluster_key
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords

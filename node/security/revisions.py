@@ -13,7 +13,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from collect_node._plugin.nesting import check_json_depth
+from collect_node._data.nesting import check_json_depth
 from node.security.roster import BadRoster
 
 MAX_REVISION_BYTES = 40 * 1024

@@ -20,10 +20,10 @@ from pathlib import Path
 
 import msgspec
 
-from collect_node._plugin.nesting import check_packed_depth
+from collect_node._data.nesting import check_packed_depth
 from collect_node.platform.files import path_exists
 from gossip.identity import NodeId, derive_node_id
-from node.address import BadAddress, split_address
+from node.base.address import BadAddress, split_address
 from node.security.keys import KEY_LENGTH
 from state.storage.durable import replace_file
 

@@ -21,7 +21,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, Self, TypeVar
 
 import msgspec
 
-from collect_node._plugin.nesting import check_packed_depth
+from collect_node._data.nesting import check_packed_depth
 from collect_node.platform.files import path_exists
 from node.security.roster import BadRoster
 from state.storage.durable import replace_file

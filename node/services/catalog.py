@@ -1,5 +1,7 @@
 """Lists the services that a node runs."""
 
+from node.features.sites.main.service import SiteService
+from node.features.sites.uplink.service import UpstreamService
 from node.service import Service
 from node.services.access.service import AccessService
 from node.services.alerts.service import AlertService
@@ -29,8 +31,6 @@ from node.services.tenants.service import TenantService
 from node.services.throughput import ThroughputService
 from node.services.verify.verifier import VerifyService
 from node.services.warming import WarmingService
-from node.sites.main.service import SiteService
-from node.sites.uplink.service import UpstreamService
 
 SERVICES: tuple[type[Service], ...] = (
     TaskService,

@@ -17,11 +17,11 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.request import PathId, read_typed_body
 from node.api.route import get, put
-from node.calls import Call, ListUsedCode, handles
-from node.clock import read_boottime
+from node.base.calls import Call, ListUsedCode, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_not_found, build_refusal
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
-from node.logs import get_logger
-from node.problems import Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.functions import (

@@ -21,8 +21,10 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.config.setting import Setting
 from node.config.values import PROGRAM
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
@@ -34,8 +36,6 @@ from node.execution.host.programs import (
     check_release,
     read_installation,
 )
-from node.logs import get_logger
-from node.problems import Refused, build_not_found, build_parameter_error, build_refusal, build_validation_error
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.connector_config import check_connector_config, list_connector_tables

@@ -20,17 +20,17 @@ from collect_node.schema.cluster import Concern, Diagnosis
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.route import get
-from node.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, ReadClock, handles
-from node.clock import read_boottime
-from node.logs import get_logger
-from node.problems import Refused
+from node.base.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, ReadClock, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.mesh_plugins import map_outside_versions
 from node.security.roster import RosterEntry
 from node.service import Service, ServiceHost
 from node.spec.functions import CODE_OFFER, is_sent_offer
-from plugins.extras import find_missing_modules
-from plugins.versions import format_node_versions
+from plugins.catalog.extras import find_missing_modules
+from plugins.catalog.versions import format_node_versions
 
 MAX_CLOCK_SKEW = 1.0
 """Seconds. Schedules may have steps of a second."""

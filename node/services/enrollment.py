@@ -16,11 +16,11 @@ from node.api.context import Caller
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, get, post
-from node.calls import CreatedToken
-from node.clock import read_wall_ms
+from node.base.calls import CreatedToken
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import build_not_found, build_refusal, build_validation_error
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
-from node.problems import build_not_found, build_refusal, build_validation_error
 from node.runtime.sharing import run_enrollment
 from node.security.join_tokens import MAX_TOKEN_TTL, MAX_USES, JoinTokenRecord
 from node.security.roster import BadRoster, RosterEntry

@@ -25,8 +25,8 @@ from node.api.context import CONTEXT, Caller
 from node.api.response import EVENTS
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
-from node.problems import Refused
+from node.base.calls import Call, handles
+from node.base.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
 from node.runtime.events import EventStream, StreamEvent, expand_task_ids
 from node.service import Service, ServiceHost

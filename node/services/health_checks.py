@@ -10,8 +10,9 @@ import weakref
 import msgspec
 from msgspec.structs import replace
 
-from node.calls import Call, FindReferenceTasks, ReferenceTask, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, FindReferenceTasks, ReferenceTask, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_refusal
 from node.core.protocol.jobs import HEALTH_CHECK
 from node.core.scheduling.circuit_breaker import CheckVerdict
 from node.core.scheduling.health_checks import (
@@ -24,7 +25,6 @@ from node.core.scheduling.server_keys import has_server_answered
 from node.core.scheduling.task import derive_requirements
 from node.execution.jobs.health_check import build_check_source
 from node.execution.jobs.trial_job import build_trial_job
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.effective import decode_spec

@@ -13,7 +13,7 @@ from node.api.request import IdempotencyKey, OwningTenant
 from node.api.response import Reply
 from node.api.route import delete, get, put
 from node.api.signature import Param
-from node.problems import build_validation_error
+from node.base.problems import build_validation_error
 from node.service import Service
 from node.spec.model import RequestBody
 

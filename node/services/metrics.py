@@ -25,9 +25,9 @@ from node.api.context import Caller
 from node.api.metrics import RequestMetrics
 from node.api.request import TenantFilter
 from node.api.route import get
-from node.calls import ListSortedTasks
+from node.base.calls import ListSortedTasks
+from node.base.site_calls import ListSites
 from node.service import Metric, Service, ServiceHost
-from node.site_calls import ListSites
 
 MAX_LABEL_VALUES = 15
 """A tenant has about 20 series."""

@@ -15,13 +15,13 @@ import msgspec
 
 from collect_node.plugin import Retryable
 from collect_node.schema.spec import Seconds
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
 from node.config.setting import Setting
 from node.core.outage_view import describe_outage
 from node.core.scheduling.outages import DEFAULT_MAX_WAIT, Outage
 from node.core.scheduling.server_keys import ServerKey, list_credentials
-from node.logs import get_logger
 from node.service import Metric, Service, ServiceHost
 from state.storage.durable import replace_file
 

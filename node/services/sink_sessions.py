@@ -20,12 +20,12 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import build_refusal
 from node.core.protocol.jobs import Job, JobReport
 from node.core.protocol.wire import WireJob, unpack_job
 from node.core.scheduling.task import derive_sink_requirements
-from node.problems import build_refusal
-from node.remote.session_calls import (
+from node.execution.remote.session_calls import (
     MAX_SESSION_BYTES,
     AwaitSite,
     CloseSession,

@@ -15,7 +15,7 @@ import msgspec
 from collect_node.schema.cluster import History
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
+from node.base.calls import Call, handles
 from node.core.task_view import format_timestamp
 from node.service import Service, ServiceHost
 from state.storage.durable import replace_file

@@ -9,8 +9,8 @@ import itertools
 from collections.abc import Iterator
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
 from node.core.protocol.jobs import Job, JobKey, JobKind
 from node.core.scheduling.task import LiveTask
 from node.service import Service

@@ -48,5 +48,5 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     credentials  finds credentials that a task holds as plain text
     tenant_grants  the folders and secrets that an isolated tenant may use
 
-May import `plugins`, `state`, `collect_node.schema` and `node.problems`.
+May import `plugins`, `state`, `collect_node.schema` and `node.base.problems`.
 """

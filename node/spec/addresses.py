@@ -10,10 +10,10 @@ from urllib.parse import unquote, urlsplit
 
 from collect_node.platform.paths import to_native_path, to_slashes
 from collect_node.plugin import System
-from node.systems import load_systems
+from node.base.systems import load_systems
+from plugins.catalog.traits import TRAITS, get_traits
 from plugins.files.stores.schemes import STORE_OPTIONS
 from plugins.shared.tables.names import ALL_SCHEMAS
-from plugins.traits import TRAITS, get_traits
 
 STANDARD_STREAM = "-"
 """Standard input as a source, and standard output as a sink."""

@@ -22,8 +22,8 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 
 import msgspec
 
+from collect_node._data.nesting import MAX_TASK_DEPTH, check_json_depth
 from collect_node._plugin.data import OutputFiles
-from collect_node._plugin.nesting import MAX_TASK_DEPTH, check_json_depth
 from collect_node._plugin.traits import SinkTraits
 from collect_node._plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
@@ -42,7 +42,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MAX_ERRORS
+from node.base.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
 from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
@@ -68,8 +68,8 @@ from node.spec.target_templates import MARK
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from node.spec.upgrade_gates import check_new_features
-from plugins.capabilities import BUFFER_SINK
-from plugins.registry import Registry
+from plugins.catalog.capabilities import BUFFER_SINK
+from plugins.catalog.registry import Registry
 from plugins.shared.options.decoding import classify_validation_error
 
 S = TypeVar("S", bound=msgspec.Struct)
@@ -164,7 +164,7 @@ class SpecChecker:
         find_connection: Looks up a connection by its key, which saves building the context.
         tenants: The policies of the tenants that an admin has created.
         own: The tenant of the sender's token. All tasks must belong to it.
-        assigned: Whether the tasks come from the main mesh of this site; see `node.sites.uplink.assignments`.
+        assigned: Whether the tasks come from the main mesh of this site; see `node.features.sites.uplink.assignments`.
 
     """
 

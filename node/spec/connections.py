@@ -23,15 +23,15 @@ from collect_node._plugin.options import NEEDS_SECRET, check_hosts
 from collect_node.plugin import InvalidOption, Permanent, Plugin, System
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.base.systems import load_systems
 from node.spec import addresses
 from node.spec.problems import redact_value
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
-from node.systems import load_systems
+from plugins.catalog.registry import PluginRegistry
+from plugins.catalog.traits import TRAITS, get_proxy_name
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
-from plugins.registry import PluginRegistry
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.shared.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
-from plugins.traits import TRAITS, get_proxy_name
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
 """The keys that tie a source or sink to its connection. They are not options of its plugin."""

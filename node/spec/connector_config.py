@@ -16,9 +16,9 @@ from collect_node.schema.connectors import ConnectorDetails
 from collect_node.schema.embedded import extract_file, is_embedded
 from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MAX_ERRORS
+from node.base.problems import MAX_ERRORS
 from node.spec.problems import describe_type, escape_pointer, find_closest_word
-from plugins.traits import TRAITS, get_traits
+from plugins.catalog.traits import TRAITS, get_traits
 
 MAX_SPEC_BYTES = 200_000
 """The most bytes of YAML that a submit parses."""

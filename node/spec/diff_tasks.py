@@ -1,7 +1,7 @@
 """Defines the diff task of a task: a hidden task whose runs compare the task's source with its sinks.
 
 A diff task has the plugins, secrets and placement of its task, so the same nodes can run it. Its source has the extra
-option `compares`, which no user can submit. It never writes as a task does; see `node.diff.jobs.job`.
+option `compares`, which no user can submit. It never writes as a task does; see `node.features.diff.job`.
 """
 
 from typing import Any
@@ -16,8 +16,8 @@ from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable
 from node.spec.due import uses_due
 from node.spec.effective import get_placement
 from node.spec.target_templates import MARK
+from plugins.catalog.registry import PluginRegistry, Registry
 from plugins.no_source import NoSource
-from plugins.registry import PluginRegistry, Registry
 from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 

@@ -21,9 +21,9 @@ from collect_node._plugin.tree import is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.model import DEFAULT_ROOT, split_path
 from node.spec.schedule import load_timezone
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import list_routed_hosts
 from plugins.shared.options.texts import ValuePath, walk_texts
-from plugins.traits import get_traits
 
 DUE_MARK = "{due"
 """How each placeholder begins. Searching for it rules out most tasks cheaply."""

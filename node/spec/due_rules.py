@@ -29,9 +29,9 @@ from node.spec.due import (
 from node.spec.effective import deletes_rows
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.schedule import NICKNAMES, START_YEARS, find_next_instant, load_timezone
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.texts import ValuePath
-from plugins.traits import get_traits
 
 MAX_DUE_RUNS = 1000
 """The most runs for past times that may wait in one task."""

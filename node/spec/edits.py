@@ -27,8 +27,8 @@ from node.spec.masks import keep_exclusions, keep_masks
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
 from node.spec.rules import MIN_PAUSE_REPLICAS, drop_default_sections
-from plugins.entry_points import OWN_PACKAGE
-from plugins.registry import Registry
+from plugins.catalog.entry_points import OWN_PACKAGE
+from plugins.catalog.registry import Registry
 from plugins.shared.options.texts import walk_texts
 from state.commands import ChangeLimits, ChangeRetryPolicy, ReplaceSpec, SetPriority
 from state.facts import LOST_SPEC

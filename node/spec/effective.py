@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import ordering
-from collect_node._plugin.nesting import check_json_depth
-from collect_node._plugin.spelling import spell_like
+from collect_node._data import ordering
+from collect_node._data.nesting import check_json_depth
+from collect_node._data.spelling import spell_like
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node._plugin.time_zones import UTC, normalize_zone
 from collect_node.plugin import Plugin
@@ -25,8 +25,8 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from node.spec.due import DUE_MARK, uses_due
-from plugins.capabilities import BUFFER_SINK, DefaultsToUtc
-from plugins.traits import get_traits
+from plugins.catalog.capabilities import BUFFER_SINK, DefaultsToUtc
+from plugins.catalog.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 

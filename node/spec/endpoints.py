@@ -9,11 +9,11 @@ from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task, TaskEndpoint
+from node.base.systems import load_systems
 from node.spec.masks import hides_values
-from node.systems import load_systems
+from plugins.catalog.traits import TRAITS
 from plugins.shared.options.credential_names import rate_credential
 from plugins.shared.tables.names import ALL_SCHEMAS
-from plugins.traits import TRAITS
 
 _PLUGIN_TITLES = {
     "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",

@@ -19,7 +19,7 @@ from node.spec.problems import SpecProblems
 from node.spec.streams import list_all_transforms
 from node.spec.targets import get_list_source
 from node.spec.tenant_grants import UPSTREAM, explain_grant
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 
 DIGEST_MARK = "#"
 CODE_OFFER = f"{DIGEST_MARK}accept-code"

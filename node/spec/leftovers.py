@@ -6,8 +6,8 @@ from collect_node.plugin import Source
 from collect_node.schema.spec import TaskSpec
 from node.spec import streams
 from node.spec.endpoints import describe_endpoint
-from plugins.registry import Registry
-from plugins.traits import get_traits
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import get_traits
 
 UNMASKED_COPIES = (
     "the new mask of {} does not reach what the task has written to a former sink, to a queue, or to the copy of a "

@@ -20,7 +20,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.effective import may_have_key
 from node.spec.functions import get_function_name
 from node.spec.streams import choose_cursor_field, list_all_transforms, merge_stream_rules
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 from state.facts import HIDDEN_VALUE
 
 DROP = "drop"

@@ -9,6 +9,7 @@ from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.base.systems import load_systems
 from node.spec.addresses import reads_all_schemas
 from node.spec.connections import strip_connection_url
 from node.spec.effective import drop_operational_options
@@ -16,8 +17,7 @@ from node.spec.model import split_path
 from node.spec.stream_sources import build_stream_source
 from node.spec.streams import fill_stream_name, get_stream_label
 from node.spec.target_templates import MARK
-from node.systems import load_systems
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, split_name
 
 OWN_TABLES = "would write into the tables that the source"

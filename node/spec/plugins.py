@@ -39,7 +39,8 @@ from node.spec.problems import IGNORED_OPTION, MASK, SpecProblems, describe_type
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
-from plugins.registry import Registry, UnknownPlugin
+from plugins.catalog.registry import Registry, UnknownPlugin
+from plugins.catalog.traits import get_proxy_name
 from plugins.shared.options.decoding import (
     HOST_REMEDY,
     OptionErrors,
@@ -48,7 +49,6 @@ from plugins.shared.options.decoding import (
     list_recipients,
     list_secrets,
 )
-from plugins.traits import get_proxy_name
 
 MAX_CHECKED_FILES = 100
 """The most files that a submit checks when a pattern matches many."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
-from node.problems import MAX_ERRORS, build_validation_error
+from node.base.problems import MAX_ERRORS, build_validation_error
 from plugins.shared.options.credential_names import Certainty, rate_credential
 
 MASK = "***"

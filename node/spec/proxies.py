@@ -9,7 +9,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import make_connection_key
 from node.spec.problems import SpecProblems, suggest_closest_word
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
-from plugins.traits import get_proxy_name
+from plugins.catalog.traits import get_proxy_name
 
 if TYPE_CHECKING:
     from node.spec.plugins import PluginChecker

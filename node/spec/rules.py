@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import has_time_of_day
-from collect_node._plugin.text_times import find_offset
+from collect_node._data import ordering
+from collect_node._data.spelling import has_time_of_day
+from collect_node._data.text_times import find_offset
 from collect_node._plugin.time_zones import ZONE_FORMS, load_zone
 from collect_node.plugin import Permanent
 from collect_node.schema.spec import (
@@ -30,8 +30,8 @@ from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, NICKNAMES, check_schedule, load_timezone, parse_instant
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.texts import walk_texts
-from plugins.traits import get_traits
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.nesting import MAX_TASK_DEPTH
+from collect_node._data.nesting import MAX_TASK_DEPTH
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import PluginOptions, Source
 from collect_node.schema.access import TenantPolicy
@@ -37,8 +37,8 @@ from node.spec.placeholders import CHECKED_OPTIONS
 from node.spec.shape_keys import CROSS_CHECKED_OPTIONS, SHAPE_OPTIONS
 from node.spec.streams import knows_keys
 from node.spec.target_templates import MARK
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import OptionErrors, build_converter
-from plugins.traits import get_traits
 
 MAX_SHAPES = 256
 """The most shapes in a cache. The oldest one is dropped to make room."""

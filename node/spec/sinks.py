@@ -10,11 +10,11 @@ from typing import Any
 
 from collect_node.client.task_files import list_sink_tasks
 from collect_node.schema.spec import MAX_SINKS, PluginTable, TaskSpec
+from node.base.systems import find_table_option
 from node.spec import streams
 from node.spec.model import split_path
 from node.spec.problems import SpecProblems, escape_pointer, redact_value
-from node.systems import find_table_option
-from plugins.registry import PluginRegistry
+from plugins.catalog.registry import PluginRegistry
 
 DESTINATION_OPTIONS = (
     "program", "url", "path", "schema", "table", "collection", "exchange", "routing_key", "hash", "list", "stream",

@@ -9,13 +9,13 @@ from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import InvalidOption, Source
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.base.systems import load_systems
 from node.spec.addresses import find_url_table
 from node.spec.connections import bind_table, list_sample_connections
 from node.spec.plugins import PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.streams import get_stream_label, list_all_transforms, list_stream_filters
-from node.systems import load_systems
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 
 MAX_LABELS = 32
 _LABEL = re.compile(r"[A-Za-z0-9._/:@+-]{1,63}")

@@ -7,8 +7,8 @@ from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import PluginChecker, escapes_root
 from node.spec.problems import SpecProblems
-from plugins.capabilities import RunsSql
-from plugins.registry import PluginRegistry
+from plugins.catalog.capabilities import RunsSql
+from plugins.catalog.registry import PluginRegistry
 
 MAX_TIMEOUT = 86_400
 """The longest timeout of a step, in seconds."""

@@ -14,8 +14,8 @@ from node.spec.connections import make_connection_key
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, writes_into_source
 from node.spec.plugins import SINK_MODES, PluginChecker
 from node.spec.problems import SpecProblems, escape_pointer
+from plugins.catalog.traits import TRAITS, get_traits
 from plugins.shared.tables.names import check_patterns
-from plugins.traits import TRAITS, get_traits
 
 _NEVER_PUBLISHED = (
     'source.idle_timeout: with "never" the run does not end, and files become visible only at the end of a run; '

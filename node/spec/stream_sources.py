@@ -17,7 +17,7 @@ from node.spec.addresses import get_scheme
 from node.spec.connections import join_address
 from node.spec.problems import suggest_closest_word
 from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 
 MAX_PARENTS = 16
 _MERGED_TABLES = ("params", "headers", "add_fields", "formats")

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.context import SITE
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.remedies import SET_KEY, SetOption
@@ -32,11 +32,11 @@ from node.spec.effective import deletes_rows, drop_operational_options
 from node.spec.stream_patterns import is_stream_pattern, list_stream_rules
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_defining_options, omits_endpoint
 from node.spec.target_templates import build_sample_source
-from plugins.capabilities import BUFFER_SINK, ReadsOffsets
-from plugins.registry import PluginRegistry, Registry
+from plugins.catalog.capabilities import BUFFER_SINK, ReadsOffsets
+from plugins.catalog.registry import PluginRegistry, Registry
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
-from plugins.traits import get_traits
 from state.facts import SinkSettings, StreamPlan
 
 REPEATED_ROWS = "each run appends all its rows again"

@@ -14,6 +14,7 @@ from collect_node._plugin.options import PluginUsage
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Source
 from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
+from node.base.systems import find_table_option
 from node.spec import streams
 from node.spec.addresses import split_suffix
 from node.spec.effective import has_placed_sides
@@ -23,9 +24,8 @@ from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.stream_sources import list_stream_options
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
-from node.systems import find_table_option
-from plugins.capabilities import VisitsSites
-from plugins.traits import get_traits
+from plugins.catalog.capabilities import VisitsSites
+from plugins.catalog.traits import get_traits
 
 _LIST = "/targets/source"
 _SAME_SOURCE = "source: has no placeholder such as {target.id}, so all targets get the same rows"

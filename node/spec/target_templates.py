@@ -12,13 +12,13 @@ from fnmatch import fnmatchcase
 from typing import Any
 from urllib.parse import quote
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from collect_node._plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
 from collect_node.schema.spec import PluginTable
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import list_routed_hosts
 from plugins.shared.options.texts import ValuePath, walk_texts
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
-from plugins.traits import get_traits
 
 Scalar = str | int | float | bool
 MARK = "{target."

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import InvalidOption, Permanent, Source
 from collect_node.schema.connections import ConnectionInfo

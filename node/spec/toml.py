@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin.nesting import MAX_TASK_DEPTH
+from collect_node._data.nesting import MAX_TASK_DEPTH
 from collect_node.client.task_files import to_json_types
 from node.spec.check import MAX_BYTES
 

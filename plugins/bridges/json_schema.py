@@ -3,7 +3,7 @@
 from decimal import Decimal
 from typing import Any
 
-from collect_node._plugin.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
+from collect_node._data.types import DECIMAL, FLOAT64, INT64, JSON, TEXT, Field, Type, parse_type
 from collect_node.plugin import Record, Schema
 
 TYPE_BY_KEYWORD = {

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.options import about
 from collect_node.plugin import Batch, Permanent, Record, Rejected
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess

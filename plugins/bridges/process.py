@@ -17,8 +17,8 @@ from typing import IO, Annotated, Any, Self
 
 import msgspec
 
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.context import Program
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.faults import LOCAL_FAULT
 from collect_node._plugin.options import AnySecret, about
 from collect_node._plugin.remedies import Phrase

@@ -7,8 +7,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from collect_node._data.types import Type
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
-from collect_node._plugin.types import Type
 from collect_node.plugin import Batch, Permanent, PluginContext, Record, RecordError, Rejected, Stream
 from plugins.bridges.json_schema import build_property, parse_json_schema
 from plugins.bridges.process import CheckConfig, Invocation, ProgramProcess

@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from typing import IO, Annotated, Any, TypeVar
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import AppendSink, Checkpoint, PluginContext, Position
 from plugins.bridges.process import Invocation, ProgramOptions, ProgramProcess

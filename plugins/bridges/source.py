@@ -20,8 +20,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
+from collect_node._data.exact_json import from_json, to_json
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
-from collect_node._plugin.exact_json import from_json, to_json
 from collect_node._plugin.options import about
 from collect_node.plugin import (
     Batch,

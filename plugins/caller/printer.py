@@ -9,7 +9,7 @@ import uuid
 from pathlib import Path
 from typing import Annotated
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.options import about
 from collect_node.plugin import AppendSink, Batch, Permanent, PluginOptions
 

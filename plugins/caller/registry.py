@@ -3,8 +3,8 @@
 from importlib.metadata import EntryPoint
 
 from plugins.caller import CALLER, PRINTER
-from plugins.entry_points import read_all_entry_points
-from plugins.registry import Registry
+from plugins.catalog.entry_points import read_all_entry_points
+from plugins.catalog.registry import Registry
 
 
 def build_registry() -> Registry:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.evolution import SchemaEvolution
 from collect_node._plugin.options import about
 from collect_node._plugin.tables import check_type_names
@@ -74,7 +74,7 @@ def encode_part(path: Path | None, columns: list[str]) -> tuple[memoryview, int]
     """
     import pyarrow as pa
 
-    from collect_node._plugin import arrow
+    from collect_node._data import arrow
     from plugins.files.formats.parquet_tables import conform_table
 
     wanted = parquet_columns.parse_columns(columns).schema
@@ -174,7 +174,7 @@ class CallerSink(Sink[CallerSinkOptions]):
     def _write_part(self, tables: "list[pa.Table]", number: int) -> None:
         import pyarrow as pa
 
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
         from plugins.files.formats.parquet_tables import conform_table
 
         schema = arrow.to_arrow_schema(self._evolution.schema)

@@ -12,10 +12,10 @@ from typing import Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.values import to_json_value
 from collect_node._plugin.options import about
 from collect_node._plugin.packing import ValueCodec
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -151,8 +151,8 @@ def _read_table(path: Path, schema: Schema) -> Sequence[Record]:
     """Return the rows with the columns and types of the schema, or as dicts if a value needs a closer look."""
     import pyarrow as pa
 
-    from collect_node._plugin import arrow
-    from collect_node._plugin.arrow_values import has_infinite_times
+    from collect_node._data import arrow
+    from collect_node._data.arrow_values import has_infinite_times
 
     with pa.OSFile(str(path)) as file:
         table = pa.ipc.open_stream(file).read_all()

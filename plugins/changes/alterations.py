@@ -6,8 +6,8 @@ removes the mark. A task that resumes at the first cannot know how far the sink 
 
 from msgspec.structs import replace
 
+from collect_node._data.types import MAX_COMMON_PRECISION
 from collect_node._plugin.changes import CHANGE_FIELDS, Alteration, ChangeContext, Renames, TableState
-from collect_node._plugin.types import MAX_COMMON_PRECISION
 from plugins.changes.batches import WindowBatches, build_record_schema
 from plugins.changes.log import Alter, Reload
 from plugins.changes.tables import DROPPED_EARLY, FollowedTables

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.types import INT64, TEXT
 from collect_node._plugin.changes import CHANGE, CHANGED_AT, SEQUENCE, TABLE, ChangePosition, ChangeStep
-from collect_node._plugin.types import INT64, TEXT
 from collect_node.plugin import Batch, CollectContext, Columns, Field, Record, Rejected, Schema, Type
 from plugins.changes.log import LogSource, TablePage
 

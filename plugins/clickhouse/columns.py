@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.tables import (
     merge_fields,
 )

@@ -49,7 +49,7 @@ from collect_node.plugin import (
     Verifiable,
     parse_type,
 )
-from plugins.capabilities import ListsCopies, ReopensGenerations
+from plugins.catalog.capabilities import ListsCopies, ReopensGenerations
 from plugins.clickhouse.columns import choose_field, describe_tables, merge_columns
 from plugins.clickhouse.connection import ClickHouseOptions, Connection, quote_name
 from plugins.clickhouse.source import describe_rows, match_keys, read_table

@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import (
     Batch,
@@ -218,7 +218,7 @@ def _select_column(name: str, native: str) -> str:
 def _cast_column(values: "pa.ChunkedArray", table: Table, field: types.Field) -> "pa.ChunkedArray":
     import pyarrow as pa
 
-    from collect_node._plugin import arrow
+    from collect_node._data import arrow
 
     wanted = arrow.to_arrow_type(field.type)
     try:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import times, types
+from collect_node._data import times, types
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node._plugin.evolution import SchemaEvolution
 from collect_node.plugin import Batch, Columns, Field, Permanent, RecordError, RecordsRefused, Schema
@@ -150,7 +150,7 @@ class TableStager:
         """Convert a batch in a thread, and add the column that marks its deletes."""
         import pyarrow as pa
 
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         own = _drop_change_fields(batch) if self._is_mirror else batch
         try:

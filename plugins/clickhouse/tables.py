@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.tables import (
     OwnedByTask,

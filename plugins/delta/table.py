@@ -17,9 +17,9 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.times import EPOCH
+from collect_node._data import types
+from collect_node._data.exact_json import to_text
+from collect_node._data.times import EPOCH
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable, Schema, Type
 from plugins.delta.confinement import LOG_FOLDER, LogGuard
 from plugins.files.stores.address import is_url, resolve_access
@@ -234,7 +234,7 @@ class DeltaLakeTable(LakeTable[Any]):
 
     def _list_files(self, log: _Log, actions: "pa.Table", partition: dict[str, str]) -> Iterator[DataFile]:
         """Describe the files of the `add` actions, and note them in `log`. `partition`: each entry -> its column."""
-        from collect_node._plugin.arrow import list_json_values
+        from collect_node._data.arrow import list_json_values
 
         flat = actions.flatten()
         names = set(flat.column_names)
@@ -277,8 +277,8 @@ class DeltaLakeTable(LakeTable[Any]):
     ) -> Iterator["pa.Table"]:
         import pyarrow as pa
 
-        from collect_node._plugin import arrow
-        from collect_node._plugin.values import convert_value
+        from collect_node._data import arrow
+        from collect_node._data.values import convert_value
 
         log: _Log = snapshot.handle
 

@@ -3,7 +3,7 @@
 import contextlib
 from typing import Any
 
-from collect_node._plugin.types import NULL
+from collect_node._data.types import NULL
 from collect_node.plugin import Type
 from plugins.duckdb import types
 from plugins.duckdb.session import Session

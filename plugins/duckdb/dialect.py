@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import build_converter, has_python_form
+from collect_node._data import types
+from collect_node._data.types import Field, Type
+from collect_node._data.values import build_converter, has_python_form
 from collect_node.plugin import Permanent
 from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.definitions import read_definitions

@@ -5,8 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.types import Field, Type
+from collect_node._data import types
+from collect_node._data.types import Field, Type
 from plugins.sql.declarations import fill_declaration, look_up_type
 
 SYSTEM = "duckdb"

@@ -9,9 +9,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.arrow_values import INFINITE_TIMES, ColumnConverter
-from collect_node._plugin.types import Type
+from collect_node._data import arrow, types
+from collect_node._data.arrow_values import INFINITE_TIMES, ColumnConverter
+from collect_node._data.types import Type
 from plugins.sql.arrow_pages import TableRows
 from plugins.sql.database import Row, RowPage
 
@@ -39,7 +39,7 @@ class ResultRows(TableRows):
 
 
 def build_page(table: pa.Table, *, truncated: bool = False) -> RowPage:
-    """Return a part of a result, in the Arrow types of `collect_node._plugin.arrow`."""
+    """Return a part of a result, in the Arrow types of `collect_node._data.arrow`."""
     return RowPage(ResultRows(pa.table(list(map(_normalize_column, table.columns)), table.column_names)), truncated)
 
 

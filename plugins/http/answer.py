@@ -21,7 +21,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.local_faults import may_refuse_address
 from collect_node._plugin.options import InvalidOption, about

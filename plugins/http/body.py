@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from collect_node._data.exact_json import has_long_numbers, parse_exact_number
+from collect_node._data.nesting import check_json_depth
 from collect_node._plugin.duplicate_keys import has_all_members, has_duplicate_keys
-from collect_node._plugin.exact_json import has_long_numbers, parse_exact_number
-from collect_node._plugin.nesting import check_json_depth
 from collect_node._plugin.remedies import Phrase
 from plugins.shared.text.delimiters import Quoting, detect_delimiter
 

@@ -7,7 +7,7 @@ import msgspec
 from multidict import CIMultiDict
 from yarl import URL
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node.plugin import PluginContext
 from plugins.http.fetch import HttpResponse, parse_link_headers
 from plugins.http.request import HttpRequest

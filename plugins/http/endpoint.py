@@ -12,8 +12,8 @@ import msgspec
 from cachetools import FIFOCache
 from yarl import URL
 
+from collect_node._data.exact_json import to_text
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node._plugin.exact_json import to_text
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from plugins.http.answer import (
     MAX_WAIT_IN_JOB,

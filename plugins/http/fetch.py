@@ -12,8 +12,8 @@ from urllib.parse import urlencode
 import msgspec
 from yarl import URL
 
+from collect_node._data.exact_json import to_text
 from collect_node._plugin.context import SecretHosts
-from collect_node._plugin.exact_json import to_text
 from collect_node.plugin import Permanent, PluginContext, Retryable
 from plugins.http.body import (
     BodyFormat,

@@ -6,7 +6,7 @@ list `errors` beside `data` (section 7 of the specification). Such nulls must no
 
 from typing import Any
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from collect_node.plugin import CollectError, Permanent
 from collect_node.plurals import format_count
 from plugins.http.answer import MAX_WAIT_SECONDS, RATE_LIMIT_PATTERN

@@ -43,7 +43,7 @@ from typing import Any, NamedTuple
 import msgspec
 from yarl import URL
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from collect_node.plugin import Permanent
 from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_link, is_url
 from plugins.http.fetch import HttpResponse

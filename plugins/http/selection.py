@@ -20,11 +20,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.ordering import get_column
+from collect_node._data.spelling import spell_like
+from collect_node._data.text_times import find_offset
 from collect_node._plugin.faults import CHANGED_LATER
-from collect_node._plugin.ordering import get_column
-from collect_node._plugin.spelling import spell_like
-from collect_node._plugin.text_times import find_offset
 from collect_node.plugin import Batch, CollectContext, Dropped, Record
 from plugins.http.template import has_hour
 from plugins.http.time_zone import ApiZone

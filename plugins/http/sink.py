@@ -15,7 +15,7 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.options import (
     AnySecret,
     InvalidOption,

@@ -15,14 +15,14 @@ from typing import Any, NamedTuple
 
 from yarl import URL
 
+from collect_node._data.exact_json import to_text
+from collect_node._data.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
+from collect_node._data.spelling import has_time_of_day, spell_like
+from collect_node._data.types import Field
+from collect_node._data.values import infer_type
 from collect_node._plugin.evolution import transpose_records
-from collect_node._plugin.exact_json import to_text
 from collect_node._plugin.hosts import find_addresses
-from collect_node._plugin.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
 from collect_node._plugin.remedies import Rerun, SetOption
-from collect_node._plugin.spelling import has_time_of_day, spell_like
-from collect_node._plugin.types import Field
-from collect_node._plugin.values import infer_type
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -37,7 +37,13 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.capabilities import ChecksFirstRequest, ChoosesOptions, DefaultsToUtc, HandlesFutureTimes, ReadsParents
+from plugins.catalog.capabilities import (
+    ChecksFirstRequest,
+    ChoosesOptions,
+    DefaultsToUtc,
+    HandlesFutureTimes,
+    ReadsParents,
+)
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader

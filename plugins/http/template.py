@@ -14,9 +14,9 @@ from datetime import timedelta
 from typing import Any
 from urllib.parse import quote
 
-from collect_node._plugin import ordering
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.times import EPOCH
+from collect_node._data import ordering
+from collect_node._data.exact_json import to_text
+from collect_node._data.times import EPOCH
 from collect_node.plugin import Permanent
 from plugins.http.time_zone import ApiZone
 from plugins.http.urls import SAFE_IN_SEGMENT

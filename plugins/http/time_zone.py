@@ -10,11 +10,11 @@ from datetime import UTC as UTC_OFFSET
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import spell_exactly_like
-from collect_node._plugin.text_times import has_zone
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_exactly_like
+from collect_node._data.text_times import has_zone
+from collect_node._data.times import EPOCH
 from collect_node._plugin.time_zones import UTC, find_clock_change, load_zone, normalize_zone
-from collect_node._plugin.times import EPOCH
 
 
 def is_local_time(value: Any) -> bool:

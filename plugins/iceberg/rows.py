@@ -18,7 +18,7 @@ from pyiceberg.table import FileScanTask
 from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.table.name_mapping import MappedField
 
-from collect_node._plugin.arrow import to_arrow_schema
+from collect_node._data.arrow import to_arrow_schema
 from collect_node.plugin import Permanent
 from plugins.files.formats.parquet_tables import conform_table, open_part, read_batches
 from plugins.iceberg.files import TableFiles

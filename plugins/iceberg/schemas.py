@@ -17,8 +17,8 @@ from pyiceberg.schema import Schema as IcebergSchema
 from pyiceberg.schema import assign_fresh_schema_ids, make_compatible_name
 from pyiceberg.table.metadata import TableMetadata
 
-from collect_node._plugin import types
-from collect_node._plugin.values import convert_value
+from collect_node._data import types
+from collect_node._data.values import convert_value
 from collect_node.plugin import Field, Permanent, Schema, Type
 from plugins.files.writing.partitions import TIME_UNITS, split_time_unit
 from plugins.lakes.staging import FIELD_ID

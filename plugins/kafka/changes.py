@@ -18,6 +18,7 @@ from typing import Annotated, Any, ClassVar
 
 import msgspec
 
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import (
     CHANGE,
     CHANGED_AT,
@@ -31,7 +32,6 @@ from collect_node._plugin.changes import (
 from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.options import Idle, InvalidOption, about
 from collect_node._plugin.remedies import Remedy
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Rejected, Schema, Stream
 from plugins.changes.batches import build_record_schema
 from plugins.changes.log import Change, Commit, Event, TableInfo, TablePage, Truncate

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-from collect_node._plugin import times, types
-from collect_node._plugin.exact_json import MAX_EXPONENT, to_json
-from collect_node._plugin.values import build_converter, to_json_value
+from collect_node._data import times, types
+from collect_node._data.exact_json import MAX_EXPONENT, to_json
+from collect_node._data.values import build_converter, to_json_value
 from collect_node.plugin import Field, JsonText, Type
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_spellings import format_bits

@@ -6,12 +6,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.exact_json import from_json
+from collect_node._data.values import convert_value
 from collect_node._plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE, UNCHANGED
 from collect_node._plugin.duplicate_keys import DuplicateKey, parse_unique_json
-from collect_node._plugin.exact_json import from_json
 from collect_node._plugin.remedies import SetOption
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import Permanent, Record, Schema
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_columns import convert_avro_schema, describe_column, parse_row

@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.exact_json import to_json
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import (
     CHANGE,
     CHANGED_AT,
@@ -23,8 +25,6 @@ from collect_node._plugin.changes import (
     TableOrigin,
 )
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, may_hold_json_text
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, Columns, Field, Permanent, PluginContext, Record
 from plugins.kafka import debezium_names as names
 from plugins.kafka.debezium_keys import choose_key_spelling

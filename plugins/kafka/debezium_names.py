@@ -5,7 +5,7 @@ import hashlib
 import uuid
 from typing import Any
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 
 DECIMAL = "org.apache.kafka.connect.data.Decimal"
 VARIABLE_DECIMAL = "io.debezium.data.VariableScaleDecimal"

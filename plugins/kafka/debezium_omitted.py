@@ -2,10 +2,10 @@
 
 import sqlite3
 
+from collect_node._data.exact_json import to_json
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import UNCHANGED
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.packing import ValueCodec
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Record
 from plugins.kafka.debezium_decoder import ChangeEvent
 

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-from collect_node._plugin import times, types
+from collect_node._data import times, types
+from collect_node._data.exact_json import to_json
+from collect_node._data.values import EXACT_CONTEXT, build_converter, to_json_value
 from collect_node._plugin.duplicate_keys import iter_json_texts
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.values import EXACT_CONTEXT, build_converter, to_json_value
 from collect_node.plugin import Field, JsonText, Type
 from plugins.kafka import debezium_names as names
 

@@ -8,8 +8,8 @@ import base64
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from collect_node._plugin.types import NULL, Type, widen_type
-from collect_node._plugin.values import infer_type
+from collect_node._data.types import NULL, Type, widen_type
+from collect_node._data.values import infer_type
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Columns, Field, Permanent, Record, Rejected, Schema
 from plugins.kafka.registry import NO_REGISTRY, SchemaRegistry, UnreadableMessage, is_avro, read_avro_record

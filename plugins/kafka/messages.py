@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node.plugin import Record, RecordError, RecordsRefused
 
 MESSAGE_OVERHEAD = 128

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.times import EPOCH
+from collect_node._data import types
+from collect_node._data.times import EPOCH
 from collect_node.plugin import Columns, Field, PluginContext, Record, Schema, Type
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ class MetadataFields:
         if isinstance(records, Columns) and "headers" not in self.fields.values():
             import pyarrow as pa
 
-            from collect_node._plugin.arrow import to_arrow_type
+            from collect_node._data.arrow import to_arrow_type
 
             table = records.table
             if columns.keys().isdisjoint(table.column_names):

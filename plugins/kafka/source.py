@@ -30,7 +30,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.capabilities import ReadsOffsets
+from plugins.catalog.capabilities import ReadsOffsets
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.debezium_decoder import DebeziumDecoder
 from plugins.kafka.decoding import MessageDecoder, infer_schema

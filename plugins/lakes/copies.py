@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import arrow
+from collect_node._data import arrow
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node._plugin.tables import (

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node.plugin import Type
 
 ExactTypes = Mapping[str, str]

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import arrow, types
+from collect_node._data import arrow, types
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import build_same_column_error
 from collect_node._plugin.tables import DELETED_AT, check_added_values, explain_lost_values

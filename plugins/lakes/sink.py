@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Self, TypeVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.changes import CHANGE, CHANGED_AT, ChangeStep
 from collect_node._plugin.context import WriteReport
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy

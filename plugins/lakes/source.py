@@ -169,7 +169,7 @@ class LakeSource(Source[OptionsT]):
         return [ShardPlan(key=f"{number:04d}", start=ends[number], end=ends[number + 1]) for number in range(count)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
         from plugins.lakes.merging import read_rows
 
         position = context.resume

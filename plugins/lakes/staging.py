@@ -9,10 +9,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow, types
+from collect_node._data import arrow, types
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import SchemaEvolution
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.tables import (
     choose_on_delete,
 )

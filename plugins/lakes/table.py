@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 
 import msgspec
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.options import (
     InvalidOption,
     OptionProblem,
@@ -300,7 +300,7 @@ class LakeTable(ABC, Generic[OptionsT]):
 
         Override it to add field ids. A staged file whose ids turn out to be wrong is written again.
         """
-        from collect_node._plugin.arrow import to_arrow_schema
+        from collect_node._data.arrow import to_arrow_schema
 
         del snapshot
         return to_arrow_schema(Schema(tuple(Field(field.name, field.type) for field in schema.fields)))

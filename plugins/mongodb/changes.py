@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
+from collect_node._data.types import TEXT
 from collect_node._plugin.changes import ChangeContext, ChangePosition, ChangePreview
 from collect_node._plugin.options import Idle, InvalidOption, about
 from collect_node._plugin.remedies import THE_URL
-from collect_node._plugin.types import TEXT
 from collect_node.plugin import CollectContext, Field, Permanent, PluginContext, Schema, Stream
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import CatalogChange, Commit, Event, Reload, TableInfo, TablePage

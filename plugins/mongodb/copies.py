@@ -17,13 +17,13 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 from bson.raw_bson import RawBSONDocument
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.values import to_json_value
 from collect_node._plugin.context import NO_SCOPE, Scope
 from collect_node._plugin.copies import Repair, RowSelection, digest_rows
-from collect_node._plugin.values import to_json_value
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Batch, Record
-from plugins.capabilities import RowKeys
+from plugins.catalog.capabilities import RowKeys
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.scopes import SOURCE_ID, restore_id
 from plugins.mongodb.types import TYPED_OPTIONS

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import bson
 from bson.timestamp import Timestamp
 
+from collect_node._data.exact_json import to_text
+from collect_node._data.times import NAIVE_EPOCH
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS, CHANGED_AT, SEQUENCE, TABLE
-from collect_node._plugin.exact_json import to_text
 from collect_node._plugin.tables import RESERVED_NAME, rename_reserved_field
-from collect_node._plugin.times import NAIVE_EPOCH
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import CollectContext, PluginContext, Record, Rejected, Schema
 from plugins.changes.log import Change
 from plugins.mongodb import server

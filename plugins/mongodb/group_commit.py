@@ -28,7 +28,7 @@ from bson.raw_bson import RawBSONDocument
 from collect_node._plugin.tables import choose_on_delete
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Record, RecordError, SinkHistory
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.indexes import ensure_key_index

@@ -1,6 +1,6 @@
 """Fixes the upper bound of an incremental run, and chooses the documents that belong to the run.
 
-The bound is the highest value of the cursor field at planning time, in the order of `collect_node._plugin.ordering`.
+The bound is the highest value of the cursor field at planning time, in the order of `collect_node._data.ordering`.
 BSON orders values differently: by type first, and text without regard to what it means. Documents above the bound were
 written during the run, and the next run collects them. `plugins.shared.reading.boundary` explains what happens to those
 at the bound.
@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Batch, Record, Rejected, Since
 from plugins.mongodb.queries import MongoFilter, match_range_superset
 from plugins.mongodb.secondaries import Reader

@@ -11,8 +11,8 @@ from typing import Any
 from bson.decimal128 import Decimal128
 from bson.objectid import ObjectId
 
-from collect_node._plugin import ordering
-from collect_node._plugin.times import EPOCH
+from collect_node._data import ordering
+from collect_node._data.times import EPOCH
 
 MongoFilter = dict[str, Any]
 
@@ -31,7 +31,7 @@ def get_comparison_type(value: Any) -> type[Any]:
 
 
 def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
-    """Match at least the documents whose field is in `[low, high)`, as `collect_node._plugin.ordering` compares.
+    """Match at least the documents whose field is in `[low, high)`, as `collect_node._data.ordering` compares.
 
     A value may differ in type from its bounds: a timestamp may be a date or text. So the result may contain more, and
     the caller has to check each document.

@@ -25,6 +25,7 @@ import bson
 import msgspec
 from bson.errors import BSONError
 
+from collect_node._data.types import NULL, Type
 from collect_node._plugin.bookmarks import occurs_in_bookmarks
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
@@ -43,7 +44,6 @@ from collect_node._plugin.tables import (
     explain_kept_rows,
     find_ignored_deletes,
 )
-from collect_node._plugin.types import NULL, Type
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -65,7 +65,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from plugins.capabilities import (
+from plugins.catalog.capabilities import (
     CommitsGroups,
     DeletesByKey,
     DiscardsRuns,

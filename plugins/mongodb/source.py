@@ -20,7 +20,7 @@ import msgspec
 from bson import json_util
 from bson.min_key import MinKey
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.options import OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import (
@@ -37,7 +37,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.capabilities import HandlesFutureTimes, ListsKeys, ServerIdentity
+from plugins.catalog.capabilities import HandlesFutureTimes, ListsKeys, ServerIdentity
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, translate_mongo_errors
 from plugins.mongodb.incremental import (
     CursorWindow,

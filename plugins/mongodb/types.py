@@ -1,4 +1,4 @@
-"""Maps BSON values to the Python forms of `collect_node._plugin.types`, and back.
+"""Maps BSON values to the Python forms of `collect_node._data.types`, and back.
 
 Typed sinks get these forms from the source. A value that has no type of its own there, such as an ObjectId, is a
 subclass of its JSON form that remembers the original. So a copy from MongoDB to MongoDB is exact at any depth, also
@@ -22,7 +22,9 @@ from bson.errors import BSONError
 from bson.int64 import Int64
 from bson.objectid import ObjectId
 
-from collect_node._plugin import times
+from collect_node._data import times
+from collect_node._data.exact_json import to_text
+from collect_node._data.values import convert_value, infer_type, is_number_like_code, to_json_value
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts, may_hold_json_text
 from collect_node._plugin.evolution import (
     MAX_FIELDS,
@@ -32,8 +34,6 @@ from collect_node._plugin.evolution import (
     is_respelled_key,
     transpose_records,
 )
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.values import convert_value, infer_type, is_number_like_code, to_json_value
 from collect_node.plugin import Field, JsonText, Record, Schema, Type, parse_type
 from plugins.mongodb.values import EXTENDED_TYPES, build_codec_options, from_position, to_extended_json
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import bson
 from bson.raw_bson import RawBSONDocument
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.tables import DELETED_AT, check_added_values

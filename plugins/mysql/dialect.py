@@ -18,13 +18,13 @@ from typing import Any, NamedTuple, Self
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.exact_json import JsonText, from_json, to_json
+from collect_node._data.types import INTEGER_RANGES, Field, Type
+from collect_node._data.values import shorten_float32
 from collect_node._plugin.errors import NOT_ADMITTED
-from collect_node._plugin.exact_json import JsonText, from_json, to_json
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.time_zones import UTC, repeats_hours
-from collect_node._plugin.types import INTEGER_RANGES, Field, Type
-from collect_node._plugin.values import shorten_float32
 from collect_node.grouping import group_by
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.mysql import types as mysql_types

@@ -29,7 +29,7 @@ from collect_node._plugin.changes import ChangeContext, ChangePosition, ChangePr
 from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import CollectContext, CollectError, Permanent, PluginContext, Record, Retryable
-from plugins.capabilities import CountsReplicationSlots, FreeReplicationSlots
+from plugins.catalog.capabilities import CountsReplicationSlots, FreeReplicationSlots
 from plugins.changes.log import Event, TableInfo, build_gap_error
 from plugins.postgresql import catalog as postgresql_catalog
 from plugins.postgresql.catalog import CatalogTable

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from collect_node._plugin.exact_json import JsonText, to_json, to_text
-from collect_node._plugin.types import NANOSECONDS, Type, build_list_type
-from collect_node._plugin.values import convert_value, to_json_value
+from collect_node._data.exact_json import JsonText, to_json, to_text
+from collect_node._data.types import NANOSECONDS, Type, build_list_type
+from collect_node._data.values import convert_value, to_json_value
 from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column, ExtendedLines
 from plugins.sql.declarations import strip_arguments
 from plugins.sql.text_rows import escape_text, split_lines

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.exact_json import from_json
+from collect_node._data.text_times import has_zone
+from collect_node._data.types import Field, Type
+from collect_node._data.values import ZERO_DATE, shorten_float32
 from collect_node._plugin.errors import NOT_ADMITTED
-from collect_node._plugin.exact_json import from_json
-from collect_node._plugin.text_times import has_zone
 from collect_node._plugin.time_zones import UTC
-from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import ZERO_DATE, shorten_float32
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.postgresql import copy as postgresql_copy
 from plugins.postgresql import descriptions

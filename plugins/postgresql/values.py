@@ -7,10 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import times
-from collect_node._plugin.exact_json import JsonText
+from collect_node._data import times
+from collect_node._data.exact_json import JsonText
+from collect_node._data.types import FLOAT_KINDS, INTEGER_RANGES, Type
 from collect_node._plugin.notices import LOST_BOUNDS
-from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type
 from collect_node.plugin import Permanent
 from plugins.sql.database import ChangeCounter, Column
 from plugins.sql.declarations import strip_arguments

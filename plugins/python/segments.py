@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec.structs import astuple, replace
 
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.types import Field
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import Field
 from collect_node.client.errors import InvalidInput
 from collect_node.client.rows import is_frame, normalize_row, to_mapping
 from collect_node.plugin import Batch, CollectContext, Permanent, Record, Schema
@@ -80,7 +80,7 @@ class RowSegments:
             yield from self._add_row(item, ())
 
     def _add_frame(self, frame: Any) -> Iterator[None]:
-        from collect_node._plugin.arrow import list_python_values
+        from collect_node._data.arrow import list_python_values
         from collect_node.client.frames import cut_frame
 
         try:

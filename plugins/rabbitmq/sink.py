@@ -15,7 +15,7 @@ import time
 from collections.abc import Sequence
 from typing import Annotated
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.faults import WAITING, Fault
 from collect_node._plugin.options import about
 from collect_node._plugin.runs import encode_position

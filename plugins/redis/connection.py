@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.errors import NOT_ADMITTED, READ_ONLY
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.options import Secret, about, check_driver_url
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source

@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.bookmarks import advance_bookmarks, decode_bookmarks, occurs_in_bookmarks
 from collect_node._plugin.data import SinkContent
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.runs import encode_position, is_same_position
 from collect_node._plugin.tables import STREAM_PLACEHOLDER

@@ -11,10 +11,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyarrow import csv
 
-from collect_node._plugin import arrow, times, types
-from collect_node._plugin.text_times import has_zone
-from collect_node._plugin.types import Type
-from collect_node._plugin.values import build_converter
+from collect_node._data import arrow, times, types
+from collect_node._data.text_times import has_zone
+from collect_node._data.types import Type
+from collect_node._data.values import build_converter
 from plugins.sql import text_rows
 from plugins.sql.database import Column, Row
 from plugins.sql.text_rows import TextRows

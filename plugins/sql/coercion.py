@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from collect_node._plugin import types
-from collect_node._plugin.types import Field
-from collect_node._plugin.values import to_json_value
+from collect_node._data import types
+from collect_node._data.types import Field
+from collect_node._data.values import to_json_value
 
 ValueCheck = Callable[[Any], bool]
 """Gets a value in the Python form of its column, and returns whether the column keeps it as it is."""

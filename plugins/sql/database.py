@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, Type
 
 import msgspec
 
+from collect_node._data.types import NULL, Field, Type
 from collect_node._plugin.time_zones import UTC
-from collect_node._plugin.types import NULL, Field, Type
 from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.shared.tables.definitions import Definitions

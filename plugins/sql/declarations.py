@@ -7,8 +7,8 @@ what the declaration has in brackets: a length, a precision with a scale, or the
 import re
 from collections.abc import Mapping
 
-from collect_node._plugin import types
-from collect_node._plugin.types import TimeUnit, Type
+from collect_node._data import types
+from collect_node._data.types import TimeUnit, Type
 
 _ARGUMENTS = re.compile(r"\s*\(.*\)", re.DOTALL)
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 6}

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES
+from collect_node._data.types import FLOAT_KINDS, INTEGER_RANGES
 from plugins.sql.database import Row
 
 NULL = "\\N"

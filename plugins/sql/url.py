@@ -11,12 +11,12 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import msgspec
 
+from collect_node._data.types import Field
 from collect_node._plugin.context import RaiseAlert, RenewedSecret
 from collect_node._plugin.remedies import Phrase
-from collect_node._plugin.types import Field
 from collect_node.plugin import CollectError, Retryable
 from collect_node.schema.connections import TlsFiles
-from plugins.entry_points import read_entry_points
+from plugins.catalog.entry_points import read_entry_points
 from plugins.shared.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
 from plugins.shared.network.tls import load_tls_files
 from plugins.sql.database import (

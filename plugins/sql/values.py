@@ -13,9 +13,9 @@ from collections.abc import Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node._plugin.exact_json import FLOAT_DIGITS, to_text
-from collect_node._plugin.types import JSON, Type
-from collect_node._plugin.values import convert_value, to_json_value
+from collect_node._data.exact_json import FLOAT_DIGITS, to_text
+from collect_node._data.types import JSON, Type
+from collect_node._data.values import convert_value, to_json_value
 from plugins.sql.database import Column
 
 MAX_INTEGER_DIGITS = 18

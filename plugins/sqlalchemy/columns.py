@@ -8,9 +8,9 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import from_json, to_json
-from collect_node._plugin.values import build_converter, to_json_value
+from collect_node._data import types
+from collect_node._data.exact_json import from_json, to_json
+from collect_node._data.values import build_converter, to_json_value
 from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type
 from plugins.shared.records.mysql_json import respell_numbers
 

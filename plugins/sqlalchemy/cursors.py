@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import sqlalchemy as sa
 
-from collect_node._plugin import ordering
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.values import convert_value, to_json_value
+from collect_node._data import ordering
+from collect_node._data.exact_json import to_json
+from collect_node._data.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Schema, Since
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.shared.reading import future

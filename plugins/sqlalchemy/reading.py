@@ -13,9 +13,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from collect_node._data.exact_json import to_json
+from collect_node._data.values import to_json_value
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Since
 from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.shared.tables.names import INTERNAL_PREFIX

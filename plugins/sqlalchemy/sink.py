@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import SinkContent, list_batch_fields
 from collect_node._plugin.options import OptionProblem, PluginUsage
@@ -33,7 +33,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from plugins.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
+from plugins.catalog.capabilities import ListsCopies, ReopensGenerations, TracksNewestRows
 from plugins.shared.reading.future import is_ahead
 from plugins.shared.tables.buffer import MAX_BUFFERED_BYTES, MAX_BUFFERED_RECORDS
 from plugins.shared.tables.names import INTERNAL_PREFIX

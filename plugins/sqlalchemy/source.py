@@ -17,7 +17,7 @@ from collect_node.plugin import (
     Stream,
     about,
 )
-from plugins.capabilities import HandlesFutureTimes, ListsColumns
+from plugins.catalog.capabilities import HandlesFutureTimes, ListsColumns
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
 from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
 from plugins.shared.tables.names import select_plain_names

@@ -18,12 +18,12 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from collect_node._data.values import build_converter
 from collect_node._plugin.copies import BATCH_BYTES
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.tables import (
     merge_fields,
 )
-from collect_node._plugin.values import build_converter
 from collect_node.plugin import Field, Permanent, PluginContext, Record, Schema
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import (

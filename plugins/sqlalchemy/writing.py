@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS, ChangeStep
 from collect_node._plugin.copies import BATCH_BYTES, BATCH_RECORDS, CopyContext, Repair, RowSelection, digest_rows
 from collect_node._plugin.data import MAX_VERIFIED_ROWS, SinkContent

@@ -22,9 +22,9 @@ from typing import Annotated, Any, Self, TypeVar
 
 import msgspec
 
+from collect_node._data.exact_json import JsonText, from_json
+from collect_node._data.types import MAX_PRECISION, NULL, Field, Type
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
-from collect_node._plugin.exact_json import JsonText, from_json
-from collect_node._plugin.types import MAX_PRECISION, NULL, Field, Type
 from collect_node.platform.files import configure_sqlite
 from collect_node.platform.paths import to_sqlite_uri
 from collect_node.plugin import CollectError, Permanent, Retryable

@@ -8,9 +8,9 @@ import re
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import FLOAT_DIGITS
-from collect_node._plugin.types import Field, Type
+from collect_node._data import types
+from collect_node._data.exact_json import FLOAT_DIGITS
+from collect_node._data.types import Field, Type
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.declarations import fill_declaration, look_up_type
 

@@ -14,17 +14,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.arrow_values import INFINITE_TIMES, check_unique_names
-from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.evolution import transpose_records
-from collect_node._plugin.values import (
+from collect_node._data import arrow, types
+from collect_node._data.arrow_values import INFINITE_TIMES, check_unique_names
+from collect_node._data.values import (
     build_converter,
     choose_decimal_type,
     has_python_form,
     infer_type,
     widen_for_values,
 )
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.evolution import transpose_records
 from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, Type
 from plugins.files.reading.inference import SHORT_DECIMAL_DIGITS
 from plugins.transforms.exact_values import describe_field, list_typed_values

@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.values import build_converter, has_python_form
+from collect_node._data import arrow, types
+from collect_node._data.values import build_converter, has_python_form
 from collect_node.plugin import Field, Type
 from plugins.transforms.json_forms import list_json_forms
 from plugins.transforms.operations import ColumnTransform

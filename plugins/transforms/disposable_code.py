@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from collect_node.schema.code import CodeBundle
-from plugins.capabilities import DisposableState
+from plugins.catalog.capabilities import DisposableState
 from plugins.transforms.sent_code import BundleImporter, identify_modules, list_own_packages
 
 _STATELESS_LIBRARIES = frozenset({

@@ -2,7 +2,7 @@
 
 A source may give a value in several forms: a CSV file has only text, and JSON has floats. The transform gets one:
 
-    a column with a type, declared or inferred   its Python form; see `collect_node._plugin.types`
+    a column with a type, declared or inferred   its Python form; see `collect_node._data.types`
     a number with a fraction in JSON or CSV      Decimal, with the digits that were written
     a JSON column                                dicts and lists
     a value that does not fit its column         the value as it is
@@ -21,9 +21,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.evolution import transpose_records
-from collect_node._plugin.values import (
+from collect_node._data import types
+from collect_node._data.values import (
     JSON_CLASSES,
     build_converter,
     has_python_form,
@@ -31,6 +30,7 @@ from collect_node._plugin.values import (
     is_number_like_code,
     to_json_value,
 )
+from collect_node._plugin.evolution import transpose_records
 from collect_node.plugin import Batch, Columns, Field, JsonText, Record, RecordError, Schema, Type
 from plugins.transforms.json_forms import list_json_forms
 

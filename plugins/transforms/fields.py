@@ -19,6 +19,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
+from collect_node._data.ordering import NUMBER
+from collect_node._data.types import NULL, TEXT, parse_type
+from collect_node._data.values import infer_type, to_json_value
 from collect_node._plugin.data import TransformNames, list_batch_fields
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
 from collect_node._plugin.options import (
@@ -30,9 +33,6 @@ from collect_node._plugin.options import (
     about,
     report_ignored,
 )
-from collect_node._plugin.ordering import NUMBER
-from collect_node._plugin.types import NULL, TEXT, parse_type
-from collect_node._plugin.values import infer_type, to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,
@@ -46,7 +46,7 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from plugins.capabilities import TransformsManyRuns
+from plugins.catalog.capabilities import TransformsManyRuns
 from plugins.files.reading.casts import get_domain
 from plugins.shared.records import formats
 from plugins.transforms.expressions.rows import NumberedRows

@@ -20,9 +20,9 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import times
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.types import FLOAT_KINDS
+from collect_node._data import times
+from collect_node._data.exact_json import to_text
+from collect_node._data.types import FLOAT_KINDS
 from collect_node.plugin import Field
 
 _CLOCK = r"\d\d:\d\d:\d\d"

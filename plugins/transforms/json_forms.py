@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node._plugin import types
-from collect_node._plugin.values import JSON_CLASSES, convert_value, is_special_number, shorten_float32, to_json_value
+from collect_node._data import types
+from collect_node._data.values import JSON_CLASSES, convert_value, is_special_number, shorten_float32, to_json_value
 from collect_node.plugin import Field, Type
 
 _RESPELLED_KINDS = ("decimal", "time", "duration")

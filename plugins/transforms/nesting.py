@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin.values import to_json_value
+from collect_node._data.values import to_json_value
 from collect_node.plugin import Field, JsonText, Permanent, Record, Schema, Type
 
 MAX_DEPTH = 32

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Sequence
 from decimal import Decimal
 from typing import Any, Literal
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import to_text
-from collect_node._plugin.values import convert_value
+from collect_node._data import types
+from collect_node._data.exact_json import to_text
+from collect_node._data.values import convert_value
 from collect_node.plugin import Type
 from plugins.files.reading.casts import ColumnType, build_cast
 from plugins.shared.records import formats

@@ -40,7 +40,7 @@ from collect_node.plugin import (
     Transform,
     Type,
 )
-from plugins.capabilities import DisposableState, DisposesState
+from plugins.catalog.capabilities import DisposableState, DisposesState
 from plugins.transforms.disposable_code import is_self_contained, prepare_private_copy
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder
 from plugins.transforms.function_output import FunctionOutput

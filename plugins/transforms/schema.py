@@ -6,12 +6,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from collect_node._data.exact_json import to_text
+from collect_node._data.types import NULL
+from collect_node._data.values import to_json_value
 from collect_node._plugin.data import TransformNames, list_batch_fields
-from collect_node._plugin.exact_json import to_text
 from collect_node._plugin.options import InvalidOption, about
 from collect_node._plugin.remedies import Phrase
-from collect_node._plugin.types import NULL
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,

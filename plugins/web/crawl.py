@@ -49,7 +49,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.capabilities import VisitsSites
+from plugins.catalog.capabilities import VisitsSites
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.redirects import MAX_REDIRECTS, build_loop_error

@@ -18,9 +18,9 @@ from typing import Annotated, Any
 import msgspec
 from yarl import URL
 
+from collect_node._data.types import build_schema
 from collect_node._plugin.options import MaybeSecret, about, check_headers, require_package
 from collect_node._plugin.remedies import THE_URL, Phrase
-from collect_node._plugin.types import build_schema
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Record, Retryable, Source
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response

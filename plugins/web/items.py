@@ -19,9 +19,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.types import TEXT
 from collect_node._plugin.changes import CHANGE
 from collect_node._plugin.data import SelectorMatches
-from collect_node._plugin.types import TEXT
 from collect_node.plugin import Field, Permanent, Record, Rejected, Schema
 from plugins.web.downloads import has_missing_file
 from plugins.web.extraction import Extractor, Item

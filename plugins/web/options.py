@@ -5,6 +5,7 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node._data.types import parse_type
 from collect_node._plugin.options import (
     InvalidOption,
     MaybeSecret,
@@ -15,7 +16,6 @@ from collect_node._plugin.options import (
     report_ignored,
     require_package,
 )
-from collect_node._plugin.types import parse_type
 from collect_node.plugin import PluginOptions
 from plugins.files.stores.address import check_store
 from plugins.files.stores.bucket import S3

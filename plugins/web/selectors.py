@@ -7,10 +7,10 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from collect_node._data.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
+from collect_node._data.values import convert_value
 from collect_node._plugin.duplicate_keys import parse_unique_json
 from collect_node._plugin.options import InvalidOption, about, require_package
-from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES, Type, build_list_type, parse_type
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import PluginOptions
 
 MAX_PARENTHESES = 24

@@ -15,7 +15,7 @@ from typing import Any
 
 import structlog
 
-from node.tuning import tune_interpreter
+from node.base.tuning import tune_interpreter
 from tests.bench import counts, kept_runs, rates, ratios
 
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())

@@ -22,10 +22,10 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from collect_node.plugin import Range
-from node.app import NodeApp
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution.host import loop
 from node.runtime.driver import CoreDriver
+from node.startup.app import NodeApp
 from sharding.slots import SLOTS, digest_to_slot, hash_submission
 from state import snapshot
 from state.storage.log import Log

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import psutil
 
 from tests.bench.site_deletes import measure_cpu
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.support.psql import create_database, run_psql
 from tests.support.servers import run_postgresql
 

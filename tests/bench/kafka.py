@@ -28,7 +28,7 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 
 from tests.bench.rates import describe_machine
 from tests.interop.debezium import run_connect
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.kafka.topics import ScratchTopic, build_config
 from tests.support.psql import create_database, run_psql
 from tests.support.servers import run_kafka, run_postgresql

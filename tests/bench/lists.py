@@ -18,7 +18,7 @@ import msgspec
 import structlog
 
 from collect_node import AsyncClient
-from node.tuning import tune_interpreter
+from node.base.tuning import tune_interpreter
 from tests.node.running import RunningNode, wait_until_ready
 from tui.model.ui import UiState
 from tui.watcher import MeshWatcher

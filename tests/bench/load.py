@@ -18,10 +18,10 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, resolve_endpoint
+from node.commands.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, resolve_endpoint
+from node.commands.terminal.failures import FAILED, OK, CommandError, UsageError
+from node.commands.terminal.output import format_pairs
 from node.services.tasks.queries.report import measure_seconds
-from node.terminal.failures import FAILED, OK, CommandError, UsageError
-from node.terminal.output import format_pairs
 
 POLL_INTERVAL = 0.25
 SAMPLE_SIZE = 200

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import msgspec
 
-from node.migrate.databases.record import MigrationReport
-from tests.node.copy.conftest import COMMAND
-from tests.node.migrate.conftest import READY, run_application
+from node.commands.migrate.databases.record import MigrationReport
+from tests.node.commands.copy.conftest import COMMAND
+from tests.node.commands.migrate.conftest import READY, run_application
 from tests.plugins.databases import ScratchDatabase
 from tests.support.psql import create_database, run_psql
 from tests.support.servers import POSTGRESQL, run_mariadb, run_postgresql

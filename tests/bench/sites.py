@@ -21,7 +21,7 @@ import msgspec
 import psutil
 
 from collect_node.schema import sites as schema
-from node.sites.protocol import site_tokens
+from node.features.sites.protocol import site_tokens
 from tests.scenarios.mesh import Node, wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, start_site_mesh
 from tests.support.relay import Relay

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.bench.small_tasks.meters import LOAD_TIMEOUT, read_cpu_seconds
-from tests.node.copy.statement_counts import COUNTED
+from tests.node.commands.copy.statement_counts import COUNTED
 from tests.scenarios.mesh import LAN_SETUP, Mesh
 from tests.support.psql import create_database, run_psql
 from tests.support.servers import run_postgresql

@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 from collect_node.plugin import Record
 from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 from tests.support.waiting import HANG_TIMEOUT
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginOptions, Source, build_schema
-from plugins.entry_points import read_all_entry_points
-from plugins.registry import Registry
+from plugins.catalog.entry_points import read_all_entry_points
+from plugins.catalog.registry import Registry
 
 _create_registry = Registry.from_entry_points
 """The tests replace that method by `build_registry`."""

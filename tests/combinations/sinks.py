@@ -5,7 +5,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from collect_node._plugin.types import INT64, TEXT
+from collect_node._data.types import INT64, TEXT
 from collect_node.plugin import Field, Record, Schema
 from tests.combinations.cases import Case
 from tests.combinations.sources import SOURCES, TABLE

@@ -15,7 +15,7 @@ from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.days import TRANSFORMS, WRITES
 from tests.combinations.plan import SEED
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.shared.tables.stores import STORES
 from tests.support.waiting import HANG_TIMEOUT
 

@@ -17,7 +17,7 @@ from tests.combinations.plan import ROUNDS
 from tests.combinations.rounds import play_round
 from tests.combinations.sources import SOURCES
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.shared.tables.stores import STORES
 from tests.support.waiting import HANG_TIMEOUT
 

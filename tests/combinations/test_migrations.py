@@ -17,7 +17,7 @@ from tests.combinations.history import count_rows
 from tests.combinations.plan import ROUNDS, SEED
 from tests.combinations.source_changes import change_source, generate_changes
 from tests.combinations.sources import COLUMNS, SOURCES, TABLE, Setup
-from tests.node.migrate.conftest import _home, create_sink, run_migration, start_migration
+from tests.node.commands.migrate.conftest import _home, create_sink, run_migration, start_migration
 from tests.support.psql import run_psql
 
 __all__ = ["_home"]

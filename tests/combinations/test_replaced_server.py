@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import _home, locate_state
+from tests.node.commands.copy.conftest import _home, locate_state
 from tests.support.handover import _enter_root, collect, shared_node
 from tests.support.incremental_copies import run_sql
 from tests.support.psql import run_psql

@@ -19,10 +19,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from urllib3.connection import HTTPConnection
 
-from collect_node._plugin import arrow
+from collect_node._data import arrow
+from collect_node._data.values import convert_value
 from collect_node._plugin.base import read_source
 from collect_node._plugin.changes import ChangeStep
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,

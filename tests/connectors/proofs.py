@@ -18,7 +18,7 @@ from aiohttp.test_utils import TestServer
 from redis import Redis
 
 from collect_node import ProblemError
-from node.cli import app
+from node.commands.cli import app
 from tests.connectors.programs import ensure_installed
 from tests.docs import shop
 from tests.docs.blocks import GUIDES, read_commands

@@ -8,8 +8,8 @@ from collect_node._plugin.base import find_fault, find_undeclared_capability
 from collect_node._plugin.capabilities import SINK_CAPABILITIES, SOURCE_CAPABILITIES, list_methods
 from collect_node.plugin import Erasable, Plugin, Sink, Source
 from plugins.bench import BenchSource
-from plugins.capabilities import INTERNAL_CAPABILITIES
-from plugins.registry import Registry
+from plugins.catalog.capabilities import INTERNAL_CAPABILITIES
+from plugins.catalog.registry import Registry
 from plugins.starter.sink import StarterSink
 
 METHODS = [

@@ -18,15 +18,15 @@ from yarl import URL
 from collect_node._plugin.context import Permit
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, PluginContext, Retryable, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import TRAITS
 from plugins.http.redirects import build_redirect
 from plugins.http.request import HttpRequest
 from plugins.http.sink import WebhookSink
 from plugins.iceberg.options import IcebergCatalog
 from plugins.iceberg.rest import RestSession
 from plugins.kafka.registry import RegistryOptions, SchemaRegistry
-from plugins.registry import Registry
 from plugins.shared.options.decoding import resolve_options
-from plugins.traits import TRAITS
 from plugins.web import crawl, downloads
 from tests.plugins.http_server import FakeApi, serve_api
 from tests.plugins.sample_data import make_request

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from collect_node.schema.tasks import TERMINAL, Run
-from node.cli import app
+from node.commands.cli import app
 from tests.docs import shop
 from tests.docs.blocks import DOCS, GUIDES, read_blocks
 from tests.plugins.http_server import serve_api

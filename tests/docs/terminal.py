@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 
 COMMAND_TIMEOUT = 180
 """Seconds for one command on an overloaded machine."""

@@ -22,7 +22,7 @@ import pytest
 from tests.docs import shop
 from tests.docs.blocks import DEPLOY_README, DOCS, GUIDES, INSTALL_PAGES, read_blocks, read_commands
 from tests.docs.terminal import COMMAND_TIMEOUT, Terminal
-from tests.node.cli.conftest import PAUSES
+from tests.node.commands.cli.conftest import PAUSES
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.http_server import serve_api

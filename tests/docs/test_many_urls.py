@@ -20,7 +20,7 @@ from aiohttp.test_utils import RawTestServer
 
 from collect_node import AsyncClient
 from tests.docs.blocks import DOCS, read_blocks
-from tests.node.targets.sites import Sites, sites
+from tests.node.features.targets.sites import Sites, sites
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 from tests.support.servers import find_program
 from tests.support.waiting import HANG_TIMEOUT

@@ -24,7 +24,7 @@ from node.spec.check import SpecChecker
 from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.registry import PluginInfo
+from plugins.catalog.registry import PluginInfo
 from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.shared.options.reference import describe_tables

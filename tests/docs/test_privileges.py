@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from tests.docs.blocks import DOCS, read_blocks
-from tests.node.copy.conftest import COMMAND, _home, read_result
+from tests.node.commands.copy.conftest import COMMAND, _home, read_result
 from tests.plugins.databases import ScratchDatabase, base
 
 __all__ = ["_home", "base"]

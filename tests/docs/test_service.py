@@ -17,8 +17,8 @@ from collect_node import AsyncClient, ProblemError
 from node import service
 from node.api.request import PageSize
 from node.api.route import get
+from node.base.problems import build_refusal
 from node.execution.host.shared_rate import TenantResources
-from node.problems import build_refusal
 from node.services.catalog import SERVICES
 from tests.docs.blocks import read_blocks
 from tests.node.running import RunningNode, wait_until_ready

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.app import NodeApp
 from node.config.config import load_config
+from node.startup.app import NodeApp
 from tests.docs import shop
 from tests.docs.blocks import DOCS, GUIDES, read_blocks, read_node_configs
 from tests.docs.tasks import (

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 SCRIPTS = {
-    str(Path(sys.executable).with_name("collect")): "node.cli",
+    str(Path(sys.executable).with_name("collect")): "node.commands.cli",
     str(Path(sys.executable).with_name("collect-node")): "node.__main__",
 }
 LAUNCHER = [sys.executable, "-P", "-m", "collect_node.launcher"]
-LAUNCHED_MODULES = ("node.cli", "node.execution.workers.worker")
+LAUNCHED_MODULES = ("node.commands.cli", "node.execution.workers.worker")
 STARTUP_VARIABLES = ("PYTHON", "LANG", "LC_", "LD_", "SSL_", "TZ")
 """Prefixes of the variables that the interpreter or a library reads only when it is loaded."""
 MAX_COMMAND_BYTES = 16_384

@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from collect_node import launcher
-from node.tuning import tune_arrow
-from plugins.registry import Registry
+from node.base.tuning import tune_arrow
+from plugins.catalog.registry import Registry
 from tests.forking.client import LAUNCHER, SCRIPTS, ForkClient, Request
 
 PACKAGES = ("collect_node", "node", "plugins")

@@ -15,7 +15,7 @@ import pytest
 
 from tests.forking.client import ForkClient
 from tests.forking.plugin import run_fork_server
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.shared.credentials.cloud import CLONE_NEWNET
 from tests.scenarios.rights import needs_networks
 

@@ -9,8 +9,8 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.batches import BatchStatus
-from node.app import NodeApp
 from node.core.protocol.jobs import Job
+from node.startup.app import NodeApp
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 SPEC = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}

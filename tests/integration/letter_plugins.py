@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from collect_node.plugin import PluginContext, Retryable
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.execution.samples import CountSource, MemorySink
 
 LAST_POSITION = 6

@@ -12,8 +12,8 @@ from aiohttp import ClientError, ClientSession
 
 from collect_node import AsyncClient, ProblemError
 from node.api import access
-from node.app import NodeApp
 from node.mesh.membership.roster_sync import RosterSync
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 

@@ -11,9 +11,9 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient, ProblemError
 from gossip.member import MemberState
-from node.app import NodeApp
 from node.services.audit.chain import AuditChain
 from node.services.audit.heads import AuditHeads
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import NEVER, wait_until
 

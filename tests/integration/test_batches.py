@@ -18,11 +18,11 @@ from collect_node.schema.backup import ImportRequest, ImportResult, TaskHistory
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import BulkSubmitResult
-from node.app import NodeApp
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.services.tasks.batches import progress
 from node.services.tasks.batches.progress import ReadTaskBatch
 from node.services.tasks.create.bulk_sinks import MANY_TASKS
+from node.startup.app import NodeApp
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.batches import SPEC, archive_everything, encode_lines, finish, hold_back_jobs, make_failing

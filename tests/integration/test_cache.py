@@ -11,13 +11,13 @@ import pytest
 from redis import Redis
 
 from collect_node import AsyncClient
-from node.app import NodeApp
 from node.config.stores import StoreConfig
 from node.execution.host.plugin_calls import MAX_CACHE_BYTES, TenantCache
 from node.services.cache.entry import CacheKey
 from node.services.cache.memory import OVERHEAD, MemoryLevel
 from node.services.cache.mesh import DiskCache
 from node.services.cache.redis import RedisLevel
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.scenarios.mesh import wait_until
 from tests.support.ports import reserve_ports

@@ -12,7 +12,7 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import TERMINAL, Run, Task
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from node.services.tasks.create import dependencies
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until

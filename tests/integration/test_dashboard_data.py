@@ -10,10 +10,10 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import NODE_COLOURS, History
-from node.app import NodeApp
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from node.services.tasks.queries.listing import SORT_ORDERS
+from node.startup.app import NodeApp
 from tests.integration.batches import SPEC, archive_tasks, encode_lines, finish, make_failing
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.node_apps import start_mesh

@@ -10,10 +10,10 @@ import pytest
 from msgspec import structs
 
 from collect_node import AsyncClient, ClientError
+from node.base.problems import Refused, build_refusal
 from node.core.protocol.jobs import BundleReport, JobReport, ProgressReport
 from node.execution.host.plugin_host import Cadence
 from node.execution.workers.runner import Runner
-from node.problems import Refused, build_refusal
 from node.services.tasks.storage.dead_letters import LetterWrites, WriteDeadLetters
 from tests.integration.letter_plugins import SinkFolder, build_registry
 from tests.node.running import RunningNode, install_plugins, wait_for_task, wait_until_ready

@@ -14,7 +14,7 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.diff import DiffResult
-from tests.node.diff.routes import list_rows
+from tests.node.features.diff.routes import list_rows
 from tests.scenarios.mesh import wait_for_end, wait_until
 from tests.support.postgresql_replication import BANK, Replication, connect, generate_transaction, start_replication
 

@@ -11,7 +11,7 @@ import pytest
 from pymongo import MongoClient
 
 from collect_node import AsyncClient
-from tests.node.diff.routes import list_rows
+from tests.node.features.diff.routes import list_rows
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh
 

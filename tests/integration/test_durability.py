@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from state.replication import replicator
 from state.replication.messages import StoredAck
 from tests.node.running import get_join_token, make_local_config, wait_until_ready

@@ -18,7 +18,7 @@ from deltalake import DeltaTable
 from collect_node import Unconfirmed
 from collect_node.plugin import Comparable
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.integration.repeated_runs import Job, Target, build_target, job, node, root, run_sqlite
 
 __all__ = ["job", "node", "root"]

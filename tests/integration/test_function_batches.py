@@ -10,8 +10,8 @@ import psycopg
 import pytest
 
 from collect_node import AsyncClient, Client, ProblemError
+from node.commands.terminal.failures import FAILED, PARTLY
 from node.services.resources.service import ResourceService
-from node.terminal.failures import FAILED, PARTLY
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.new_features import BUCKET, PATH_STYLE
@@ -81,7 +81,7 @@ def project(
 
 @pytest.mark.core
 def test_the_code_is_sent_once_and_its_tasks_share_commits(project: Project, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 50)
+    monkeypatch.setattr("node.commands.cli.tasks.submit.MAX_BULK_LINES", 50)
     tasks = [project.build_task(n) for n in range(150)]
     assert project.submit_tasks(tasks, "--idempotency-key=once").count("sent the code") == 1
     assert "sent the code" not in project.submit_tasks(tasks, "--idempotency-key=once")

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient
-from node.app import NodeApp
 from node.config.config import Config
 from node.runtime.compaction import TaskBatchExpiry
 from node.runtime.handoff import SlotTransfer
 from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.service import TaskService
 from node.services.verify.archives import RepairRow
+from node.startup.app import NodeApp
 from sharding.ids import parse_task_id
 from sharding.slots import digest_to_slot, hash_name
 from state.storage.archive_index import RowSearch

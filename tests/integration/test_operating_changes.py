@@ -10,9 +10,9 @@ import pytest
 
 from collect_node import ProblemError, RunFailed
 from collect_node.schema.tasks import Task
-from node.cli.session import Endpoint
-from node.cli.tasks.move import _transfer_task
-from node.cli.tasks.show import format_task
+from node.commands.cli.session import Endpoint
+from node.commands.cli.tasks.move import _transfer_task
+from node.commands.cli.tasks.show import format_task
 from tests.scenarios.mesh import wait_until
 from tests.support.mesh_settings import change_settings
 from tests.support.postgresql_replication import Replication, start_replication

@@ -15,7 +15,7 @@ import pytest
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import TERMINAL, Run, Task
-from node.cli import app
+from node.commands.cli import app
 from node.services.tasks.create import dependencies
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, wait_until_ready

@@ -12,7 +12,7 @@ from aiohttp.test_utils import BaseTestServer, TestServer
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import Secret
 from gossip.member import MemberState
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
 from tests.support.waiting import wait_until
 

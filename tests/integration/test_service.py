@@ -11,13 +11,13 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from node.api.route import get
-from node.app import NodeApp
-from node.calls import Call, handles
-from node.problems import build_refusal
+from node.base.calls import Call, handles
+from node.base.problems import build_refusal
 from node.security.shared_records import SharedRecords
 from node.service import Service, ServiceHost
 from node.services.catalog import SERVICES
 from node.spec.effective import decode_spec
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 

@@ -17,8 +17,8 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.backup import ImportRequest, TaskHistory
 from collect_node.schema.tasks import Task
-from node.cli.app import run_command as collect
-from node.terminal.failures import OK, PARTLY
+from node.commands.cli.app import run_command as collect
+from node.commands.terminal.failures import OK, PARTLY
 from tests.integration.destinations import (
     BucketDestination,
     DatabaseServerDestination,

@@ -12,11 +12,11 @@ from aiohttp.test_utils import RawTestServer
 
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
-from node.app import NodeApp
 from node.core.counts import find_submission_end
 from node.services.tasks.cleanup import staging_cleanup
 from node.services.tasks.cleanup.staged_runs import StagedRun
 from node.services.tasks.cleanup.staging_cleanup import ALERT, StagingCleanup
+from node.startup.app import NodeApp
 from tests.integration.batches import archive_everything, encode_lines, finish
 from tests.integration.destinations import (
     DatabaseServerDestination,

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient
-from node.cli.app import run_command
-from node.terminal.failures import OK
-from tests.node.copy.conftest import run_copy
+from node.commands.cli.app import run_command
+from node.commands.terminal.failures import OK
+from tests.node.commands.copy.conftest import run_copy
 from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 

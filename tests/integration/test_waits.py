@@ -13,9 +13,9 @@ import pytest
 from collect_node import AsyncClient, ProblemError
 from collect_node.client import runs
 from collect_node.schema.tasks import Task
-from node.app import NodeApp
 from node.services.tasks.create import dependencies
 from node.services.tasks.queries import waiting
+from node.startup.app import NodeApp
 from plugins.shared.concurrency import wait_for_event
 from tests.integration.batches import hold_back_jobs
 from tests.node.running import get_join_token, make_local_config, wait_until_ready

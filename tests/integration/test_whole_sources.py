@@ -17,7 +17,7 @@ from collect_node import AsyncClient, ProblemError, RunFailed
 from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node.plugin import Permanent
 from collect_node.plugin.testing import make_context
-from node.sites.uplink.reports import list_rewinds
+from node.features.sites.uplink.reports import list_rewinds
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink

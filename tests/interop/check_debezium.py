@@ -10,7 +10,7 @@ from confluent_kafka.admin import AdminClient
 
 from tests.interop import oracle
 from tests.interop.debezium import Connect, run_connect
-from tests.node.copy.conftest import run_copy
+from tests.node.commands.copy.conftest import run_copy
 from tests.plugins.kafka import events
 from tests.plugins.kafka.topics import TIMEOUT, build_config
 from tests.support.servers import run_kafka

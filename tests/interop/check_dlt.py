@@ -12,7 +12,7 @@ import pytest
 
 from tests.docs.blocks import DOCS, read_blocks
 from tests.interop.downloads import install_application
-from tests.node.copy.conftest import COMMAND, read_result, run_copy
+from tests.node.commands.copy.conftest import COMMAND, read_result, run_copy
 from tests.support.following import wait_for
 from tests.support.psql import create_database, run_psql
 from tests.support.servers import ROOT

@@ -11,9 +11,9 @@ from collect_node.plugin.testing import check_source
 from plugins.sql.reading import sizing
 from plugins.sql.reading.source import SqlSource
 from tests.interop.downloads import install_conda_package
-from tests.node.copy.conftest import _home
-from tests.node.migrate.conftest import run_migration
-from tests.node.migrate.structure.moving import connect
+from tests.node.commands.copy.conftest import _home
+from tests.node.commands.migrate.conftest import run_migration
+from tests.node.commands.migrate.structure.moving import connect
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import make_request
 from tests.plugins.shared.tables.stores import ServerStore

@@ -7,7 +7,7 @@ import msgspec
 from collect_node._plugin.options import Secret
 from collect_node.plugin import PluginOptions, Sink, Source, Transform
 from node.spec.model import SpecContext
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 
 

@@ -15,11 +15,11 @@ from typing import Any, cast
 from gossip.identity import NodeId
 from node.api.app import create_app
 from node.api.server import HttpServer
+from node.base.data_directory import DataDirectory
 from node.config.config import load_config
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
-from node.files import DataDirectory
 from node.mesh.membership.membership import Membership
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.driver import CoreDriver

@@ -16,13 +16,13 @@ import structlog
 
 from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Task
-from node.app import NodeApp
 from node.config.config import KEYS, Config, load_config
 from node.mesh.membership import membership
 from node.runtime import health
 from node.service import Service
 from node.services.catalog import SERVICES
-from plugins.registry import Registry
+from node.startup.app import NodeApp
+from plugins.catalog.registry import Registry
 from tests.scenarios.mesh import make_member_token
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 

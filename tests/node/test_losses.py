@@ -20,13 +20,13 @@ from collect_node.plugin import Plugin
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.sites import Site, SiteTask
 from collect_node.site_status import list_backlog_losses
-from node.cli.app import run_command
-from node.cli.commands import COMMANDS, EFFECTS
+from node.commands.cli.app import run_command
+from node.commands.cli.commands import COMMANDS, EFFECTS
 from node.execution.jobs.trial import Sample
 from node.services.tasks.storage.store import TaskStore
 from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import Pause
 from tests.node.running import RunningNode, module_node
 from tests.plugins.databases import ScratchDatabase
@@ -99,7 +99,7 @@ def test_every_route_that_changes_something_declares_whether_it_destroys(shop: S
 def test_every_command_declares_its_effect() -> None:
     assert sorted(name for names in EFFECTS.values() for name in names) == sorted(COMMANDS)
     for name in EFFECTS["destroys"]:
-        parameters = inspect.signature(pkgutil.resolve_name(f"node.cli.{COMMANDS[name]}")).parameters
+        parameters = inspect.signature(pkgutil.resolve_name(f"node.commands.cli.{COMMANDS[name]}")).parameters
         assert {"yes", "selection"} & parameters.keys(), f"`collect {name}` needs --yes"
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from node.backup import objects
-from node.sites.protocol.site_tokens import SiteToken, parse_site_token
+from node.features.backup import objects
+from node.features.sites.protocol.site_tokens import SiteToken, parse_site_token
 
 
 def test_an_older_backup_is_refused() -> None:

@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from node.sites.jobs.pacing import MIN_STEP, Pacer
+from node.features.sites.jobs.pacing import MIN_STEP, Pacer
 
 
 @pytest.mark.parametrize(("neighbour", "pauses"), [("rome", True), ("berlin", False)])

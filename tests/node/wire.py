@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from gossip.identity import NodeId
-from node.calls import CallHandler
+from node.base.calls import CallHandler
 from node.core.protocol import messages
 from node.core.protocol.messages import RpcRequest, RpcResponse
 from node.runtime.calls import Rpc

@@ -11,7 +11,7 @@ import pytest_asyncio
 from aiohttp import ClientSession
 
 from collect_node import AsyncClient
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from node.services.page.assets import FILES
 from node.services.page.service import SECURITY_HEADERS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready

@@ -8,8 +8,8 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.sites import Backlog, SiteReport, TaskReport
+from tests.node.features.sites.main.caller import build_task, join_site
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
-from tests.node.sites.main.caller import build_task, join_site
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 from tests.support.hostile_text import HOSTILE

@@ -17,7 +17,7 @@ import pytest_asyncio
 from collect_node import AsyncClient
 from collect_node.client.errors import ProblemError
 from collect_node.schema.tasks import TERMINAL, Task
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until

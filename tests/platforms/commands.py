@@ -27,7 +27,7 @@ ROWS = [(number, f"{TEXTS[number % len(TEXTS)]} {number}") for number in range(3
 TIMEOUT = 300
 
 
-def run_collect(*words: str, stdin: bytes = b"", code: int = 0, module: str = "node.cli") -> str:
+def run_collect(*words: str, stdin: bytes = b"", code: int = 0, module: str = "node.commands.cli") -> str:
     """Return the standard output, or the standard error if the exit code is not 0."""
     done = subprocess.run([*LAUNCHER, module, *words], input=stdin, capture_output=True, timeout=TIMEOUT, check=False)
     errors = done.stderr.decode()
@@ -160,7 +160,7 @@ def check_kill() -> None:
         "    return row\n"
     )
     words = ("copy", "shop.db", "copy.db", "--transform", "hold.py:hold")
-    with start_process("node.cli", *words) as process:
+    with start_process("node.commands.cli", *words) as process:
         wait_until(lambda: any(Path().glob("*.pid")) or process.poll() is not None)
         assert "already running" in run_collect(*words, code=1)
         workers = [psutil.Process(int(path.stem)) for path in Path().glob("*.pid")]

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import (
     Checkpoint,
     CollectContext,

@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from collect_node._plugin.types import INTEGER_RANGES, build_list_type, build_map_type
+from collect_node._data.types import INTEGER_RANGES, build_list_type, build_map_type
 from collect_node.plugin import Field, JsonText, Type
 
 _PLAIN = (*INTEGER_RANGES, "boolean", "float32", "float64", "text", "binary", "date", "uuid", "json")

@@ -31,9 +31,9 @@ from collect_node.plugin import (
     build_schema,
 )
 from collect_node.plugin.testing import FolderRoots, make_context
-from node.row_comparison.comparison import compare_batches
-from node.row_comparison.repair import repair_rows
-from node.sites.jobs.rules import select_site_rows
+from node.execution.row_comparison.comparison import compare_batches
+from node.execution.row_comparison.repair import repair_rows
+from node.features.sites.jobs.rules import select_site_rows
 from node.spec.streams import fill_stream_name, has_placeholder
 
 SITES = {"007": {}, "7": {"note": "text"}, "berlin": {"note": "text", "tip": "int32"}}

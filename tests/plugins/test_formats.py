@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from collect_node._plugin.ordering import INSTANT, NUMBER, from_sort_key
+from collect_node._data.ordering import INSTANT, NUMBER, from_sort_key
 from plugins.shared.records.formats import AmbiguousLayout, compile_layout, detect_layout
 
 

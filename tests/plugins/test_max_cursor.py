@@ -2,7 +2,7 @@
 
 import random
 
-from collect_node._plugin.ordering import (
+from collect_node._data.ordering import (
     MIN_TEXT_VALUES,
     MaxValue,
     advance_cursor,

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node._plugin.exact_json import from_json
-from collect_node._plugin.nesting import (
+from collect_node._data.exact_json import from_json
+from collect_node._data.nesting import (
     MAX_DOCUMENT_DEPTH,
     MAX_MESSAGE_DEPTH,
     NestedTooDeeply,

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from collect_node._plugin import ordering
-from collect_node._plugin.ordering import (
+from collect_node._data import ordering
+from collect_node._data.ordering import (
     MaxValue,
     build_cursor_filter,
     build_range_filter,

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.capabilities import SCOPE_DIGESTS
+from plugins.catalog.capabilities import SCOPE_DIGESTS
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase

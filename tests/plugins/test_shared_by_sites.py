@@ -236,7 +236,7 @@ async def test_a_scope_may_have_another_column(
             return [*map(dict, connection.execute("SELECT * FROM t"))]
 
     monkeypatch.setattr(Site, "column", "_target")
-    monkeypatch.setattr("node.sites.jobs.rules.SITE", "_target")
+    monkeypatch.setattr("node.features.sites.jobs.rules.SITE", "_target")
     if sink == "sql":
         destination = Destination(SqlSink, {"path": "t.db", "table": "{stream}"}, read_table, tmp_path)
     elif sink == "sqlalchemy":

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import spell_exactly_like, spell_like
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_exactly_like, spell_like
 
 
 @given(

@@ -13,7 +13,7 @@ from collect_node._plugin.state_format import STATE_FORMAT
 from collect_node.plugin import Batch, Checkpoint, Permanent, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
 from node.execution.pipeline.task_identity import decode_identity
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 SINKS = {"jsonl": {"path": "out"}, "delta": {"path": "out"}, "sql": {"path": "out/x.db", "table": "t"}}
 

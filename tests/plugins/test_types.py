@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from collect_node._plugin import arrow, values
+from collect_node._data import arrow, values
+from collect_node._data.exact_json import from_json, to_json
+from collect_node._data.types import widen_type
 from collect_node._plugin.evolution import SchemaEvolution
-from collect_node._plugin.exact_json import from_json, to_json
 from collect_node._plugin.notices import ADDED_COLUMN, Notice, read_schema_change
-from collect_node._plugin.types import widen_type
 from collect_node.plugin import (
     Batch,
     CollectContext,

@@ -22,7 +22,7 @@ import psutil
 from collect_node import AsyncClient, ProblemError, Unreachable
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL, Shard, Task
-from node.address import shift_port
+from node.base.address import shift_port
 from node.security.join_tokens import JoinToken
 from node.security.keys import load_cluster_key
 from tests.support.ports import reserve_ports

@@ -8,7 +8,7 @@ import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
-from node.cli.node_flags import parse_flags, run_setup
+from node.commands.cli.node_flags import parse_flags, run_setup
 from node.mesh.membership.founding import FOUNDER_FILE
 from tests.scenarios.locks import TTL, hold_lock, wait_until_voting
 from tests.scenarios.mesh import Mesh, Node, wait_until

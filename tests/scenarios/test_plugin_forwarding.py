@@ -17,7 +17,7 @@ from collect_node import AsyncClient, ClientError
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.tasks import Task
 from node.api.auth import TOKEN_FILE
-from node.calls import SubmitTaskFile
+from node.base.calls import SubmitTaskFile
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, fetch_cluster, wait_for_end, wait_until
 from tests.support.command_line import run_cli

@@ -11,11 +11,11 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.backup import BackupStatus
-from node.backup.objects import generate_keys
-from node.cli.app import run_command
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.commands.cli.app import run_command
+from node.commands.terminal.failures import OK, PARTLY
 from node.core.task_view import format_timestamp
-from node.terminal.failures import OK, PARTLY
+from node.features.backup.objects import generate_keys
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios.mesh import Mesh, wait_for_records, wait_until
 

@@ -12,10 +12,10 @@ import pytest
 
 from collect_node import Unconfirmed
 from collect_node.schema.backup import BackupStatus, SettingsBackup
-from node.backup.objects import generate_keys
-from node.backup.replay import BackupReplay
-from node.backup.stores import BackupStore
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
+from node.features.backup.objects import generate_keys
+from node.features.backup.replay import BackupReplay
+from node.features.backup.stores import BackupStore
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import fetch_cluster, wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh

@@ -18,17 +18,17 @@ from msgspec.msgpack import Ext
 from msgspec.structs import replace
 from yarl import URL
 
+from collect_node._data.types import INT64, TEXT, build_list_type
 from collect_node._plugin.changes import ChangeStep
-from collect_node._plugin.types import INT64, TEXT, build_list_type
 from collect_node.plugin import Batch, Columns, Field, Schema, Type
 from collect_node.schema.sites import DELIVERY_PATH
-from node.remote import deliveries as wire
-from node.remote.session_calls import MAX_SESSION_BYTES
-from node.remote.streams import FrameReader, encode_frame
-from node.sites.main.sealed_errors import PLACEHOLDER
-from node.sites.protocol.site_tokens import build_site_headers
+from node.execution.remote import deliveries as wire
+from node.execution.remote.session_calls import MAX_SESSION_BYTES
+from node.execution.remote.streams import FrameReader, encode_frame
+from node.features.sites.main.sealed_errors import PLACEHOLDER
+from node.features.sites.protocol.site_tokens import build_site_headers
 from plugins.shared.encoding.batches import encode_batch
-from tests.node.sites.main.caller import SiteCaller, join_site
+from tests.node.features.sites.main.caller import SiteCaller, join_site
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh

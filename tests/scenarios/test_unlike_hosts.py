@@ -9,8 +9,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from collect_node import AsyncClient
-from node.cli.app import run_command
-from node.terminal.failures import FAILED, OK
+from node.commands.cli.app import run_command
+from node.commands.terminal.failures import FAILED, OK
 from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios.mesh import LAN_SETUP, Node, submit_task, wait_for_end, wait_until
 from tests.support.unlike_hosts import DISCARD, Firewall, build_mesh, list_alerts

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossip.versions import PROTOCOL
-from node.files import FORMAT, OLDEST_FORMAT
+from node.base.data_directory import FORMAT, OLDEST_FORMAT
 from tests.scenarios import flights
 from tests.scenarios.disks import SEED
 from tests.scenarios.mesh import (

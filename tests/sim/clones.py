@@ -11,7 +11,7 @@ from typing import cast
 from gossip.effects import Contact
 from gossip.identity import NodeId
 from gossip.member import LIVE
-from node.address import get_host
+from node.base.address import get_host
 from node.mesh.membership.clone_guard import CloneGuard
 from node.mesh.membership.clones import POLL_INTERVAL
 from node.mesh.membership.own_address import HostNetwork, OwnAddress

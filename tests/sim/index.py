@@ -6,9 +6,9 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from collect_node.schema.tasks import Task
-from node.calls import ListSortedTasks
+from node.base.calls import ListSortedTasks
+from node.base.error_summary import normalize_error
 from node.core.task_view import FAILING, TaskReader
-from node.error_summary import normalize_error
 from node.runtime.task_index import TaskIndex
 from node.services.tasks.queries.listing import SORT_ORDERS, SlotSearch, SummarizeFailures, sort_tasks
 from node.services.tasks.storage.replicas import ListTasks

@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from gossip.member import MemberState
 from node.core import name_conflicts, user_facts
 from node.core.name_conflicts import NameConflicts

@@ -1,6 +1,6 @@
 """A whole node in the simulator: the production state machines on a simulated clock, network and disk.
 
-`SimNode` does what `node.app` does in production: it feeds events in and carries out the effects.
+`SimNode` does what `node.startup.app` does in production: it feeds events in and carries out the effects.
 """
 
 import functools
@@ -320,8 +320,8 @@ class SimNode:
             self.flush()
 
     def _consider_ready(self) -> None:
-        """Ready once it has compared itself with every live peer, or after a while (as `node.app` does), unless it
-        cannot write."""
+        """Ready once it has compared itself with every live peer, or after a while (as `node.startup.app` does),
+        unless it cannot write."""
         others = self.core.ownership.get_live_nodes() - {self.name}
         if self.now >= self._ready_at or (others and others <= self.core.replicator.synced):
             self.compared = True

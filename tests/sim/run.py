@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
-from node.tuning import freeze_loaded_objects, tune_interpreter
+from node.base.tuning import freeze_loaded_objects, tune_interpreter
 from tests.sim import bad_ids, clones, conflicts, coverage, lone_executors, outages, replacement
 from tests.sim.regions import REGIONS
 from tests.sim.world import World

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from tests.node.running import RunningNode
 
 YEARLY = {"schedule": "0 0 1 1 *"}

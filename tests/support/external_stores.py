@@ -11,9 +11,9 @@ import msgspec
 from pymongo import MongoClient
 
 from collect_node import AsyncClient
-from node.app import NodeApp
 from node.config.stores import StoreConfig
 from node.services.external_stores.rows import TASKS
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.node.copy.conftest import COMMAND, run_copy
+from tests.node.commands.copy.conftest import COMMAND, run_copy
 from tests.support.psql import ORDERS, ROWS, run_psql
 from tests.support.waiting import block_until
 

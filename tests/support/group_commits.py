@@ -20,7 +20,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job

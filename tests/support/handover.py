@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.node.running import RunningNode, wait_until_ready
 
 

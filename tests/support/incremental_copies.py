@@ -8,7 +8,7 @@ import tomllib
 from typing import Any
 
 from collect_node.schema.copy import CopyResult
-from tests.node.copy.conftest import locate_state, read_result
+from tests.node.commands.copy.conftest import locate_state, read_result
 
 COPY = ("shop.db", "dwh.db", "--incremental", "version")
 ORDERS = (*COPY, "--table", "orders")

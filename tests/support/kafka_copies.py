@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import run_copy
+from tests.node.commands.copy.conftest import run_copy
 from tests.plugins.kafka import events
 from tests.support.psql import run_psql
 

@@ -20,8 +20,8 @@ import pymongo
 import pytest
 
 from collect_node import Client
-from node.cli.app import run_command
-from node.terminal.failures import FAILED, OK, PARTLY
+from node.commands.cli.app import run_command
+from node.commands.terminal.failures import FAILED, OK, PARTLY
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
 from tests.support.waiting import HANG_TIMEOUT, block_until

@@ -4,7 +4,7 @@ import re
 import subprocess
 
 from plugins.sql.url import parse_database_url
-from tests.node.migrate.structure.moving import Move
+from tests.node.commands.migrate.structure.moving import Move
 from tests.plugins.databases import ScratchDatabase
 from tests.support.servers import find_program
 

@@ -13,7 +13,7 @@ from aiohttp.test_utils import RawTestServer
 from collect_node import AsyncClient
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.connections import ConnectionSpec
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from tests.integration.batches import encode_lines, finish
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase

@@ -9,7 +9,7 @@ import struct
 import duckdb
 import pytest
 
-from tests.node.copy.conftest import read_result
+from tests.node.commands.copy.conftest import read_result
 from tests.plugins.databases import ScratchDatabase
 from tests.support.psql import create_database, run_psql
 

@@ -4,7 +4,7 @@ from typing import Any
 
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 REGISTRY = Registry.from_entry_points()
 CSV = {"plugin": "csv", "path": "x.csv"}

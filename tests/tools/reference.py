@@ -22,17 +22,17 @@ from unittest.mock import patch
 
 from collect_node._plugin.capabilities import SINK_CAPABILITIES
 from collect_node.schema.spec import TaskFile
-from node.cli.app import build_app
-from node.cli.node_flags import build_parser
+from node.commands.cli.app import build_app
+from node.commands.cli.node_flags import build_parser
 from node.config.config import read_example_config
 from node.services.catalog import SERVICES
+from plugins.catalog.maturity import ENVIRONMENTS
+from plugins.catalog.registry import PluginInfo, Registry
 from plugins.duckdb import types as duckdb_types
 from plugins.files.stores.schemes import STORE_OPTIONS
-from plugins.maturity import ENVIRONMENTS
 from plugins.mongodb import types as mongodb_types
 from plugins.mysql import types as mysql_types
 from plugins.postgresql import types as postgresql_types
-from plugins.registry import PluginInfo, Registry
 from plugins.shared.options.decoding import build_schema
 from plugins.shared.options.reference import OptionDoc, TableDoc, describe_tables
 from plugins.sqlite import types as sqlite_types

@@ -26,7 +26,7 @@ import pytest
 from aiohttp import web
 
 from collect_node.grouping import chunk_by_count
-from node.backup.objects import generate_keys
+from node.features.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.http_server import serve_api
@@ -98,7 +98,7 @@ def build_next_release(folder: Path) -> Path:
     tree = build_later_version(folder / "next")
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(SOURCE / name, tree)
-    files = tree / "node/files.py"
+    files = tree / "node/base/data_directory.py"
     constants = re.compile(r"^(FORMAT|FORMAT_PROTOCOL) = (\d+)$", re.MULTILINE)
     files.write_text(constants.sub(lambda match: f"{match[1]} = {int(match[2]) + 1}", files.read_text()))
     return tree

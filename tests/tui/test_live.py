@@ -74,7 +74,7 @@ def test_collect_top_starts_the_live_view(node: RunningNode, tmp_path: Path) -> 
     command = [
         sys.executable,
         "-c",
-        "from node.cli import main; main()",
+        "from node.commands.cli import main; main()",
         "top",
         "--once",
         "--url",
@@ -97,7 +97,7 @@ def test_several_meshes_in_one_view(node: RunningNode, tmp_path: Path) -> None:
     environ = {**ENVIRON, "HOME": str(tmp_path)}
 
     def run_top(*flags: str) -> "subprocess.CompletedProcess[str]":
-        command = [sys.executable, "-P", "-c", "from node.cli import main; main()", "top", "--once", *flags]
+        command = [sys.executable, "-P", "-c", "from node.commands.cli import main; main()", "top", "--once", *flags]
         return subprocess.run(
             command, env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
         )

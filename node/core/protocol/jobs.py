@@ -417,7 +417,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         targets: The ids of the targets to which the run is limited. Empty if it collects all targets.
         target_resets: Maps a target's id to the revision at which the user last refreshed it.
         target_reloads: Maps a target's id to the revision at which the user last had it read again by key.
-        target: The id of the target to which a worker has narrowed the job; see `node.targets.scope`.
+        target: The id of the target to which a worker has narrowed the job; see `node.features.targets.scope`.
 
     For other kinds of jobs:
         results: The results of the run's shards, for the kinds "publish" and "solo". None for a solo job that a worker

@@ -9,7 +9,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
-from collect_node._plugin.nesting import NestedTooDeeply, check_packed_depth
+from collect_node._data.nesting import NestedTooDeeply, check_packed_depth
 from node.core.protocol.jobs import DoneReport, JobCounts, JobKey
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
 from node.core.protocol.wire import WireBundle, WireJob, WireReport
@@ -62,7 +62,7 @@ class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
         bindings: Maps a secret to the only hosts to which it may be sent.
         root_errors: Maps a root to the reason why the node cannot use it.
         outside_options: Maps "kind:name" of each plugin that is not part of collect-node to the names of its options.
-        outside_outlines: Maps the same plugins to what their classes declare; see `plugins.outlines`.
+        outside_outlines: Maps the same plugins to what their classes declare; see `plugins.catalog.outlines`.
 
     """
 

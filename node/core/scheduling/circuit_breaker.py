@@ -10,9 +10,10 @@ A `CircuitBreaker` has three states:
 A run of bad ids looks just like an outage. So a `HealthMonitor` asks for a *health check*, which repeats a request that
 has worked, and postpones each failure that would be final until the server is known to be up.
 
-The callers are `outages` for a backlog of tasks, and `node.targets.queues` for a list. They supply what differs between
-them: which failures count as a streak, which request probes, the time limit, and what happens to the waiting requests.
-They also pass the time, in seconds on any one clock. Nothing here reads a clock, does I/O or draws a random number.
+The callers are `outages` for a backlog of tasks, and `node.features.targets.queues` for a list. They supply what
+differs between them: which failures count as a streak, which request probes, the time limit, and what happens to the
+waiting requests. They also pass the time, in seconds on any one clock. Nothing here reads a clock, does I/O or draws a
+random number.
 
 The API and the user pages speak of keys and not of circuits: a key is *closed* while its circuit is open or half-open.
 

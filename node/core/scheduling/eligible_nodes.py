@@ -22,7 +22,7 @@ from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides, remove_placement
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
-from plugins.versions import rank_version
+from plugins.catalog.versions import rank_version
 from sharding.placement import choose_node
 
 SelectNodes = Callable[[list[NodeId]], list[NodeId]]

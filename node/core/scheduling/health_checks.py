@@ -33,7 +33,7 @@ from node.core.scheduling.server_keys import ServerKey, classify_failure, hash_l
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
-from plugins.traits import get_traits, is_download
+from plugins.catalog.traits import get_traits, is_download
 from state.commands import Requeue
 from state.entries import SubmissionFacts
 

@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from collect_node.schema.spec import TaskSpec
+from node.base.error_summary import elide_url_paths
 from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.scheduling.bulk_commands import drop_empty_groups
 from node.core.scheduling.circuit_breaker import MIN_BACKOFF, CheckVerdict, CircuitBreaker, CircuitState
@@ -59,7 +60,6 @@ from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.core.scheduling.timing import sum_retry_delays
-from node.error_summary import elide_url_paths
 from node.spec.effective import decode_spec
 
 DEFAULT_MAX_WAIT = 6 * 3600.0

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from node.core.forecast.past_runs import GOOD_STATES, select_run_samples
 from node.core.scheduling.bound_names import merge_task_names
 from node.core.scheduling.due_times import summarize_due_outcomes

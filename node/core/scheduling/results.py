@@ -8,9 +8,9 @@ from functools import partial
 
 import msgspec
 
+from collect_node._data.ordering import advance_cursor, merge_reported
 from collect_node._plugin.faults import Fault, name_host
 from collect_node._plugin.notices import merge_notices
-from collect_node._plugin.ordering import advance_cursor, merge_reported
 from collect_node._plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from gossip.identity import NodeId

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import json, structs
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Range, ShardPlan
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES

@@ -22,7 +22,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec.connections import make_connection_key
-from plugins.traits import get_proxy_name
+from plugins.catalog.traits import get_proxy_name
 
 _UNAVAILABLE_CODES = (
     "unreachable",

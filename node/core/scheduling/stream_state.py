@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from state import merge
 from state.entries import RunFacts, TaskFacts
 from state.facts import StreamState, make_publish_key, split_shard_key

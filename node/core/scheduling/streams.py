@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from collect_node._plugin.ordering import advance_cursor
+from collect_node._data.ordering import advance_cursor
 from collect_node.plugin import Since
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import SNAPSHOT_LOST, explain_missing_cursor, explain_unusable_run

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.schema.spec import NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns, find_past_runs
@@ -43,7 +43,7 @@ from node.spec.stream_sources import list_stream_options
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
 from node.spec.targets import build_list_spec
-from plugins.capabilities import BUFFER_SINK
+from plugins.catalog.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.commands import Home

@@ -10,10 +10,10 @@ is a repeated call of `collect copy`.
 The inputs arrive at two times. `SinkInputs` are gathered in one place for commands, tasks and targets, by
 `node.execution.pipeline.sink_inputs`. `PlanInputs` come from the place where the job keeps its past:
 
-    the bookmarks and the state folder of a command   node.copy.start_inputs
+    the bookmarks and the state folder of a command   node.commands.copy.start_inputs
     the ledger of a task with several tables          node.execution.jobs.stream_starts
-    the bookmark of a target                          node.targets.starts
-    the identity of a target that follows a log       node.targets.logs
+    the bookmark of a target                          node.features.targets.starts
+    the identity of a target that follows a log       node.features.targets.logs
 
 A task with a single table has nothing to decide when it is planned: its ledger gives the generation and the cursor.
 

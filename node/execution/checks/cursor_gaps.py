@@ -24,8 +24,8 @@ from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from plugins.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
-from plugins.traits import get_traits
+from plugins.catalog.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
+from plugins.catalog.traits import get_traits
 
 ADDED_KEY = "\ncolumns added at"
 """The key in the source state for a hash of the cursor at which a plan last found new columns."""

@@ -20,8 +20,8 @@ from node.execution.host.job_info import JobInfo, get_task_source
 from node.execution.host.plugins import JobPlugins
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
+from plugins.catalog.registry import PluginRegistry
 from plugins.files.stores.inputs import NoMatchingFile
-from plugins.registry import PluginRegistry
 
 EMPTY_INPUT = "empty-input"
 """The error code of a run that is refused because it would replace rows by nothing."""

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.notices import REWIND, Notice
 from collect_node._plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun

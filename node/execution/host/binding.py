@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
@@ -43,8 +43,8 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from node.spec.fields import list_needed_fields
-from plugins.capabilities import BUFFER_SINK
-from plugins.registry import PluginRegistry
+from plugins.catalog.capabilities import BUFFER_SINK
+from plugins.catalog.registry import PluginRegistry
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.transforms.schema import MAX_NEW_FIELDS, remove_fields
 from state.facts import WHOLE_RECORD, BoundNames, Fields

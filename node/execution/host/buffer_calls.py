@@ -5,7 +5,7 @@ The buffer keeps the collected rows on disk until they are delivered to the main
 
 import msgspec
 
-from node.calls import Call
+from node.base.calls import Call
 from node.execution.host.job_info import UsedKey
 
 PLAN_SHARD = "plan"

@@ -7,8 +7,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.exact_json import from_json, to_json
 from collect_node._plugin.data import is_reload_record
-from collect_node._plugin.exact_json import from_json, to_json
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -23,14 +23,14 @@ from collect_node.plugin import (
     Sink,
     SinkContext,
 )
-from node.calls import Ask, Call, R
+from node.base.calls import Ask, Call, R
+from node.base.problems import PROBLEM_TYPE_PREFIX, Refused
 from node.core.protocol.jobs import FixedPlan, hash_position
 from node.execution.host import buffer_calls as calls
 from node.execution.host.job_info import BufferStatus, JobInfo
-from node.problems import PROBLEM_TYPE_PREFIX, Refused
-from node.remote.deliveries import SiteRun, Write
-from node.remote.streams import encode_frame
-from plugins.capabilities import BuffersRecords
+from node.execution.remote.deliveries import SiteRun, Write
+from node.execution.remote.streams import encode_frame
+from plugins.catalog.capabilities import BuffersRecords
 from plugins.shared.encoding.encoded import EncodedBatch
 
 CHUNK_BYTES = 1 << 20

@@ -14,8 +14,8 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.spec import streams
 from node.spec.stream_patterns import is_stream_pattern
-from plugins.capabilities import BUFFER_SINK
-from plugins.registry import PluginRegistry
+from plugins.catalog.capabilities import BUFFER_SINK
+from plugins.catalog.registry import PluginRegistry
 
 FILE_COMMIT_SECONDS = 5.0
 """Seconds between two commits of a change stream into files. Each writes a file for each table that has changed."""

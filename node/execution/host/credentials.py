@@ -12,13 +12,13 @@ from collect_node._plugin.local_faults import may_be_local
 from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
+from node.base.problems import Refused
 from node.core.protocol.jobs import JobKind
 from node.execution.host.grants import Grant
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.prepared import PreparedConnection
-from node.problems import Refused
 from node.spec import connections
 from node.spec.proxies import require_usable_proxy
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret

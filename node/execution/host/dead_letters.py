@@ -18,10 +18,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node._data.nesting import NestedTooDeeply, check_value_depth
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import TABLE
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys, iter_json_texts
-from collect_node._plugin.nesting import NestedTooDeeply, check_value_depth
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,

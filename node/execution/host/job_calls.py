@@ -1,4 +1,4 @@
-"""Declares the arguments and the results of the jobs that belong to no run, as `node.calls` declares calls.
+"""Declares the arguments and the results of the jobs that belong to no run, as `node.base.calls` declares calls.
 
 The caller builds the job with `to_job`, and reads its last report with `read_result`. The worker reads the arguments
 with `from_job`. The key of the job has the `kind` of its call.
@@ -10,7 +10,7 @@ import msgspec
 
 from collect_node._plugin.changes import SlotSize
 from collect_node.plugin import Erasure
-from node.calls import R_co
+from node.base.calls import R_co
 from node.core.protocol.jobs import DoneReport, Job, JobKind
 
 

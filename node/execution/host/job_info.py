@@ -16,7 +16,7 @@ from collect_node._plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, re
 from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import Permanent, RunSummary, SinkContext, Source, Transform
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
@@ -33,10 +33,10 @@ from node.spec.streams import (
     trace_cursor_field,
 )
 from node.spec.tenant_grants import UPSTREAM
-from plugins.capabilities import BUFFER_SINK, ReadsOffsets
-from plugins.registry import PluginRegistry
+from plugins.catalog.capabilities import BUFFER_SINK, ReadsOffsets
+from plugins.catalog.registry import PluginRegistry
+from plugins.catalog.traits import get_traits, reserves_with_rate_key
 from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
-from plugins.traits import get_traits, reserves_with_rate_key
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode

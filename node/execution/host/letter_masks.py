@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from plugins.shared.options.masking import mask_text
 from state.facts import HIDDEN_VALUE, WHOLE_RECORD
 

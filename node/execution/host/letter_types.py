@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin.values import convert_value, infer_type, to_json_value
+from collect_node._data.values import convert_value, infer_type, to_json_value
 from collect_node.plugin import JsonText, Record, Schema, Type
 
 _Path = tuple[str | int, ...]

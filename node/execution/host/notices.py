@@ -19,7 +19,7 @@ from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.spec.masks import hides_cursor, hides_values
-from plugins.registry import format_plugin_error
+from plugins.catalog.registry import format_plugin_error
 from plugins.shared.options.masking import mask_requests
 from plugins.shared.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH
 from state.facts import SinkWrites, merge_fields

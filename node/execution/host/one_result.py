@@ -1,7 +1,7 @@
 """Declares the source of a task whose targets are written as one result.
 
-Its implementation is built on the engine; see `node.targets.one_result.source`. So the engine knows only this class,
-and gets an instance from `PluginHost.create_targets_source`.
+Its implementation is built on the engine; see `node.features.targets.one_result.source`. So the engine knows only this
+class, and gets an instance from `PluginHost.create_targets_source`.
 """
 
 from collect_node.plugin import PluginOptions, Source

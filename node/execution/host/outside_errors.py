@@ -8,7 +8,7 @@ from collect_node._plugin.blocking import locate_plugin_line
 from collect_node.plugin import CollectError, Sink, Source
 from node.core.protocol.jobs import JobStep
 from node.execution.host.notices import JobNotices
-from plugins.registry import format_plugin_error, list_plugin_packages
+from plugins.catalog.registry import format_plugin_error, list_plugin_packages
 
 SHUTDOWN_TIMEOUT = 30.0
 """Seconds that a job waits for `shutdown` of an outside plugin."""

@@ -14,11 +14,11 @@ from collect_node._plugin.faults import NO_FAULT, Fault
 from collect_node.plugin import Retryable
 from collect_node.schema.cluster import Lock, ResourceUse
 from collect_node.schema.spec import DEFAULT_PRIORITY
-from node.calls import Ask, Call, R, decode_call
+from node.base.calls import Ask, Call, R, decode_call
+from node.base.problems import Refused
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
-from node.problems import Refused
-from node.remote.session_calls import SESSION_CALLS
+from node.execution.remote.session_calls import SESSION_CALLS
 from node.security.rotations import RotationRecord
 from sharding.ownership import Token
 from state.envelope import chunk_by_size

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from collect_node._plugin.context import Metrics
 from collect_node.plugin import Permanent, Retryable
-from node.calls import Ask
-from node.clock import read_boottime
+from node.base.calls import Ask
+from node.base.clock import read_boottime
+from node.base.problems import Refused
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
-from node.problems import Refused
 
 
 class Unlimited:

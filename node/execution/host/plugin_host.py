@@ -10,7 +10,7 @@ from cachetools import FIFOCache
 from collect_node._plugin.context import Metrics, Network, Program
 from collect_node.platform import find_isolation_problem
 from collect_node.plugin import Permanent, Retryable, Source
-from node.calls import Ask
+from node.base.calls import Ask
 from node.core.protocol.jobs import Job
 from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
@@ -23,8 +23,8 @@ from node.execution.host.secrets import Secrets
 from node.execution.host.shared_rate import MAX_KEY_CLIENTS, KeyClient
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
+from plugins.catalog.registry import PluginRegistry
 from plugins.http.session import SessionPool
-from plugins.registry import PluginRegistry
 from plugins.shared.network.net import NetworkRules, TaskProxy, get_policy
 from plugins.shared.network.policy import ProcessPolicy
 

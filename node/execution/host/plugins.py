@@ -32,7 +32,8 @@ from collect_node.plugin import (
 )
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
-from node.calls import Ask
+from node.base.calls import Ask
+from node.base.problems import Refused
 from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey, JobKind, JobStep
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
@@ -57,7 +58,6 @@ from node.execution.host.shared_rate import (
     qualify_rate_key,
 )
 from node.execution.host.time_zones import JobTimeZones, SourceZone
-from node.problems import Refused
 from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
@@ -68,12 +68,12 @@ from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes,
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
-from plugins.capabilities import DisposableState, DisposesState
+from plugins.catalog.capabilities import DisposableState, DisposesState
+from plugins.catalog.registry import is_built_in
+from plugins.catalog.traits import TRAITS, get_proxy_name, get_traits, is_download
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
-from plugins.registry import is_built_in
 from plugins.shared.options.decoding import decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS
-from plugins.traits import TRAITS, get_proxy_name, get_traits, is_download
 from state.facts import Fields
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
@@ -383,7 +383,7 @@ class JobPlugins:
 
     async def create_sink(self, index: int) -> Sink:
         if self.info.job.sink_nodes and self.info.is_sink_remote(index):
-            from node.remote.remote_sink import connect_sink
+            from node.execution.remote.remote_sink import connect_sink
 
             assert self._host.ask is not None
             return await connect_sink(

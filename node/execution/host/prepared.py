@@ -19,7 +19,7 @@ from cachetools import LRUCache
 from collect_node.schema.spec import TaskSpec
 from node.execution.host.binding import TaskNames
 from node.spec import connections
-from plugins.registry import PluginRegistry
+from plugins.catalog.registry import PluginRegistry
 
 T = TypeVar("T")
 

@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._data.ordering import get_column
+from collect_node._data.types import FLOAT64, TEXT
 from collect_node._plugin.data import EncodedRows
-from collect_node._plugin.ordering import get_column
-from collect_node._plugin.types import FLOAT64, TEXT
 from collect_node.plugin import Batch, Columns, Record, Schema, Transform
 
 
@@ -57,6 +57,6 @@ def list_cursor_values(records: Sequence[Record], field: str) -> list[Any]:
     """Return values of a field among which is its highest. For Arrow columns, most others may be left out."""
     if not isinstance(records, Columns) or field not in records.table.column_names:
         return get_column(records, field)
-    from collect_node._plugin.arrow import list_maximum_candidates
+    from collect_node._data.arrow import list_maximum_candidates
 
     return list_maximum_candidates(records.table[field])

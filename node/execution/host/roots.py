@@ -21,7 +21,7 @@ from collect_node.platform.files import NO_FOLLOW, lock_file, open_descriptor, s
 from collect_node.platform.machine import read_boot_id, read_machine_id
 from collect_node.platform.paths import fold_name, resolve_below
 from collect_node.plugin import Permanent
-from node.logs import get_logger
+from node.base.logs import get_logger
 from node.spec.model import DEFAULT_ROOT
 
 if TYPE_CHECKING:

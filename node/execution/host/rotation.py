@@ -12,12 +12,12 @@ import msgspec
 
 from collect_node._plugin.context import Successor
 from collect_node.plugin import Retryable
-from node.calls import Ask
+from node.base.calls import Ask
+from node.base.problems import Refused
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import ReadRotation, StoreRotation
 from node.execution.host.plugin_context import TaskLocks
 from node.execution.host.plugin_host import PluginHost
-from node.problems import Refused
 from node.security.rotations import KEY_BYTES, RotationFile, RotationRecord, list_rotation_files, pick_newest
 from node.spec.tenant_grants import DEFAULT
 from state.storage.cipher import Cipher, Undecryptable

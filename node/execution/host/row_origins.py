@@ -55,7 +55,7 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     It is stored in the task's identity in the sink, and each run passes it on to the next.
 
     Attributes:
-        name: The name under which a command has written the rows, for `node.copy.twins`.
+        name: The name under which a command has written the rows, for `node.commands.copy.twins`.
         generation: The generation of the published rows when this record was written.
         source: Digests of the table, the filter and the transforms. A command and a task name a table differently, so
             only the entries that two runs share are compared.

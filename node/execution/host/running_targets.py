@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import WORKER_DIED, JobKey
 from node.execution.host.job_info import JobInfo
-from plugins.traits import TRAITS
+from plugins.catalog.traits import TRAITS
 
 SUSPECTS_HINT = "suspect_targets"
 """The job hint that lists the targets which were running when a worker crashed."""

@@ -16,8 +16,9 @@ import msgspec
 from collect_node._plugin.context import Budget, Permit
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.spec import DEFAULT_PRIORITY
-from node.calls import Ask
-from node.clock import read_boottime
+from node.base.calls import Ask
+from node.base.clock import read_boottime
+from node.base.problems import Refused
 from node.execution.host.plugin_calls import (
     ListResources,
     ReadKeyLimits,
@@ -27,7 +28,6 @@ from node.execution.host.plugin_calls import (
     Reservations,
 )
 from node.execution.host.plugin_context import Unlimited
-from node.problems import Refused
 
 MAX_LATENESS = 0.1
 """Seconds by which a request may be late for its reservation. Later it asks again, so that requests do not bunch up."""

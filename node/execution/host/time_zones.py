@@ -34,9 +34,9 @@ from node.core.protocol.jobs import JobKind
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.spec.streams import fill_stream_name, has_placeholder
-from plugins.capabilities import HasTimeZone, require_capability
+from plugins.catalog.capabilities import HasTimeZone, require_capability
+from plugins.catalog.traits import get_traits
 from plugins.shared.network.endpoint_errors import blame_endpoint
-from plugins.traits import get_traits
 
 _RUN_KINDS = (JobKind.PLAN, JobKind.SHARD, JobKind.SOLO, JobKind.PUBLISH, JobKind.STEPS)
 _SUBJECTS: dict[ZoneUse, str] = {

@@ -11,7 +11,7 @@ from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.planning import collects_several_streams
 from node.spec.streams import merge_stream_rules
-from plugins.capabilities import ReadsOffsets, require_capability
+from plugins.catalog.capabilities import ReadsOffsets, require_capability
 from state import merge
 
 

@@ -18,7 +18,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_several_streams, narrow_to_stream
 from node.execution.jobs.source_identity import draft_bookmarks
 from node.execution.pipeline.bookmarks import find_bookmark_key
-from plugins.capabilities import ChoosesOptions, require_capability
+from plugins.catalog.capabilities import ChoosesOptions, require_capability
 
 
 def add_choices(table: PluginTable, chosen: dict[str, Any]) -> PluginTable:

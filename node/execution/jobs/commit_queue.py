@@ -12,7 +12,7 @@ import msgspec
 from collect_node.plugin import PluginContext, Sink
 from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.job_info import JobInfo
-from plugins.capabilities import CommitsGroups, RunCommit, require_capability
+from plugins.catalog.capabilities import CommitsGroups, RunCommit, require_capability
 
 MAX_GROUP_TASKS = 400
 MAX_GROUP_RECORDS = 20_000

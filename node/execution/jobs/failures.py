@@ -18,8 +18,8 @@ from node.execution.jobs.planning import StreamFailure
 from node.execution.pipeline.sink_check import ShardsLost
 from node.execution.pipeline.sink_conflicts import SinkConflict
 from node.spec.outside_plugins import list_plugin_references
-from plugins.capabilities import BUFFER_SINK
-from plugins.registry import format_plugin_error, is_built_in
+from plugins.catalog.capabilities import BUFFER_SINK
+from plugins.catalog.registry import format_plugin_error, is_built_in
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
 
 MAX_MESSAGE_LENGTH = 1000

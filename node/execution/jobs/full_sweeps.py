@@ -1,16 +1,17 @@
 """Checks a *full sweep*, a command with `on_delete` that reads all rows, against its incremental twin.
 
-The twin upserts the same rows with a cursor. See `node.copy.twins` for how the two become one writer, and `provenance`
-for what keeps them from deleting. A target has no twin; see `node.targets.starts.refuse_full_sweep`.
+The twin upserts the same rows with a cursor. See `node.commands.copy.twins` for how the two become one writer, and
+`provenance` for what keeps them from deleting. A target has no twin; see
+`node.features.targets.starts.refuse_full_sweep`.
 """
 
 import contextlib
 from typing import Any
 
-from collect_node._plugin import ordering, types
+from collect_node._data import ordering, types
+from collect_node._data.values import to_json_value
 from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.remedies import SetOption
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable
 from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
@@ -25,7 +26,7 @@ from node.execution.pipeline.task_identity import decode_identity
 from node.execution.pipeline.traced_transforms import narrow_batch
 from node.execution.pipeline.versions import spell_names
 from node.spec.streams import trace_key_field
-from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
+from plugins.catalog.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
 
 
 def _may_have_incremental_twin(info: JobInfo, index: int) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 
 from collect_node._plugin.notices import merge_notices
 from collect_node.plugin import CollectError, Erasable, FollowsLog, Permanent, SinkContext, Verifiable
+from node.base.problems import Refused
 from node.core.protocol.jobs import CONNECTION_TEST, HEALTH_CHECK, NO_STEP, JobCounts, JobReport, JobStep, PlannedReport
 from node.execution.host.job_calls import (
     DiscardRunJob,
@@ -29,8 +30,7 @@ from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import PlanInterrupted, RunPlanner
 from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.pipeline.task_identity import decode_identity
-from node.problems import Refused
-from plugins.capabilities import DiscardsRuns, require_capability
+from plugins.catalog.capabilities import DiscardsRuns, require_capability
 from state.facts import merge_schema_changes
 
 if TYPE_CHECKING:

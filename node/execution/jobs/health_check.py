@@ -11,8 +11,8 @@ from collect_node.plugin import CollectContext, Source
 from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
-from plugins.capabilities import ChecksFirstRequest, VisitsSites
-from plugins.traits import get_traits, is_download
+from plugins.catalog.capabilities import ChecksFirstRequest, VisitsSites
+from plugins.catalog.traits import get_traits, is_download
 
 _NO_CACHE_HEADER = {"Cache-Control": "no-cache"}
 """Asks a proxy or a CDN to consult the server itself (RFC 9111, section 5.2.1.4)."""

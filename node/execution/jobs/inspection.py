@@ -52,9 +52,9 @@ from node.execution.pipeline.task_identity import TaskIdentity, decode_identity,
 from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
 from node.spec.write_modes import hash_filter
-from plugins.capabilities import ChecksFirstRequest, require_capability
+from plugins.catalog.capabilities import ChecksFirstRequest, require_capability
+from plugins.catalog.traits import get_traits, is_download
 from plugins.files.stores.inputs import NoMatchingFile
-from plugins.traits import get_traits, is_download
 from state.facts import StreamPlan
 
 

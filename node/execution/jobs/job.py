@@ -19,7 +19,7 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.jobs.failures import build_failure_report, build_refusal_report, find_blamed_plugin
 from node.execution.jobs.small_tasks import LeaseContext
 from node.execution.pipeline.owner_names import insert_owner_name
-from plugins.registry import format_plugin_error
+from plugins.catalog.registry import format_plugin_error
 
 COMMIT_GRACE_SECONDS = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""

@@ -13,8 +13,8 @@ from collect_node.plugin import Batch, CollectContext, Permanent, Source
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.source_keys import read_source_keys
 from node.execution.pipeline.merged_keys import REMEDY, KeyOwners, SharedKey, can_compare_before_run, list_merged_keys
-from plugins.capabilities import ListsKeys
-from plugins.traits import TRAITS
+from plugins.catalog.capabilities import ListsKeys
+from plugins.catalog.traits import TRAITS
 
 
 async def check_merged_tables(plugins: JobPlugins, source: Source) -> None:

@@ -43,11 +43,18 @@ from node.execution.pipeline.task_identity import decode_identity, encode_identi
 from node.spec.effective import deletes_rows
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
-from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, TracksNewestRows, require_capability
+from plugins.catalog.capabilities import (
+    DeletesByKey,
+    KeptRows,
+    ListsKeys,
+    RowKeys,
+    TracksNewestRows,
+    require_capability,
+)
 
 if TYPE_CHECKING:
-    from node.row_comparison.key_sets import KeySets
-    from node.row_comparison.spill import Spill
+    from node.execution.row_comparison.key_sets import KeySets
+    from node.execution.row_comparison.spill import Spill
 
 _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
@@ -180,7 +187,7 @@ class _KeySweep:
             self._warn_of_doubts()
 
     async def _review_unseen_keys(self, written: int) -> None:
-        from node.row_comparison.key_sets import KeySets
+        from node.execution.row_comparison.key_sets import KeySets
 
         sink = require_capability(self._sink, DeletesByKey)
         described = await require_capability(self._sink, Comparable).describe_copy(self._copy)
@@ -228,7 +235,7 @@ class _KeySweep:
         return ""
 
     async def _sweep_rows(self, source: Source) -> None:
-        from node.row_comparison.key_sets import KeySets
+        from node.execution.row_comparison.key_sets import KeySets
 
         sink = require_capability(self._sink, DeletesByKey)
         await self._sink.shutdown()  # the pool may have no second connection

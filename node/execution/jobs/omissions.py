@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
+from node.base.systems import find_table_option
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_calls import JobCall
 from node.execution.host.job_info import JobInfo
@@ -21,8 +22,7 @@ from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import has_schemas
 from node.spec.streams import merge_stream_rules
-from node.systems import find_table_option
-from plugins.capabilities import OmitsTables, ReadsDefinitions, require_capability
+from plugins.catalog.capabilities import OmitsTables, ReadsDefinitions, require_capability
 from plugins.shared.concurrency import gather_results
 from plugins.shared.tables.definitions import (
     STANDALONE_KINDS,

@@ -62,7 +62,7 @@ from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.stream_sources import has_endpoints
-from plugins.capabilities import (
+from plugins.catalog.capabilities import (
     HasReferences,
     HasTimeZone,
     IdentifiesServer,

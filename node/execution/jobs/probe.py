@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.types import INTEGER_RANGES
 from collect_node._plugin.changes import ChangeContext
-from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import CollectError, FollowsLog, Permanent, PluginContext, Stream, Verifiable
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -18,9 +18,9 @@ from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey, JobKind
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import PROXY_PROBE_URL, build_probe_table, choose_probe_role
-from plugins.capabilities import require_capability
+from plugins.catalog.capabilities import require_capability
+from plugins.catalog.traits import TRAITS
 from plugins.shared.reading.row_security import HIDDEN_ROWS
-from plugins.traits import TRAITS
 
 if TYPE_CHECKING:
     from plugins.sql.reading.source import SqlSource

@@ -12,7 +12,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import create_mask_cipher
 from node.execution.pipeline.log_identity import build_log_identity
 from node.execution.pipeline.task_identity import TaskIdentity, decode_identity, hash_transforms
-from plugins.capabilities import require_capability
+from plugins.catalog.capabilities import require_capability
 from state.facts import BoundNames
 
 

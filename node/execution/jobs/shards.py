@@ -46,7 +46,7 @@ from node.execution.pipeline.sink_check import (
 )
 from node.execution.stages.assembly import build_pipeline
 from node.spec.streams import needs_source_key
-from plugins.capabilities import BuffersRecords, HasReferences, require_capability
+from plugins.catalog.capabilities import BuffersRecords, HasReferences, require_capability
 from plugins.http.buffering import BodyRoom
 
 _REPLICATION_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again"

@@ -21,9 +21,9 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.owner_names import insert_owner_name
-from node.remote import sink_calls
-from node.remote.sink_calls import RefusedRecord, SentBatch, SinkFailure, SinkReply, SinkRequest, encode_value
-from node.remote.streams import FrameReader, SessionEnd
+from node.execution.remote import sink_calls
+from node.execution.remote.sink_calls import RefusedRecord, SentBatch, SinkFailure, SinkReply, SinkRequest, encode_value
+from node.execution.remote.streams import FrameReader, SessionEnd
 from plugins.shared.encoding.batches import decode_builtins
 
 _COMMITS = ("commit", "flush", "publish")

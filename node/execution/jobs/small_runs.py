@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.data import list_batch_fields
 from collect_node.plugin import (
     Batch,
@@ -62,9 +62,9 @@ from node.execution.pipeline.source import CreateSource, ShardSource
 from node.execution.stages.assembly import build_pipeline
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
-from plugins.capabilities import CommitsGroups, RunCommit, require_capability
+from plugins.catalog.capabilities import CommitsGroups, RunCommit, require_capability
+from plugins.catalog.traits import get_traits
 from plugins.shared.records.json_batches import to_json_batch
-from plugins.traits import get_traits
 from state.facts import FIRST_RUN, merge_fields
 
 MAX_RECORDS = 10_000

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.ordering import advance_cursor
+from collect_node._data.ordering import advance_cursor
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Position, ShardPlan, Sink, Source
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
@@ -44,7 +44,7 @@ from node.execution.jobs.small_runs import (
 from node.execution.jobs.stream_order import order_by_references
 from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft, select_names
 from node.execution.pipeline.progress import ShardProgress
-from plugins.capabilities import (
+from plugins.catalog.capabilities import (
     AcceptsEncodedRows,
     CommitsGroups,
     DisposableState,

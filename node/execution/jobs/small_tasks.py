@@ -49,7 +49,7 @@ from node.execution.stages.error_documents import may_replace_by_document, rejec
 from node.spec.effective import can_queue_in_bulk
 from node.spec.shape_keys import derive_shapes
 from node.spec.streams import needs_source_key
-from plugins.capabilities import HasTimeZone, RunCommit
+from plugins.catalog.capabilities import HasTimeZone, RunCommit
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
 

@@ -10,9 +10,10 @@ import hashlib
 from collections.abc import Sequence
 from typing import Any
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Source
 from collect_node.schema.spec import TaskSpec
+from node.base.systems import find_table_option
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.checks.replaced_server import needs_server_id
 from node.execution.host.plugins import JobPlugins
@@ -25,11 +26,10 @@ from node.spec.model import split_path
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import choose_cursor_field, merge_stream_rules
 from node.spec.write_modes import hash_filter
-from node.systems import find_table_option
-from plugins.capabilities import IdentifiesServer, ServerIdentity
-from plugins.registry import PluginRegistry
+from plugins.catalog.capabilities import IdentifiesServer, ServerIdentity
+from plugins.catalog.registry import PluginRegistry
+from plugins.catalog.traits import get_traits
 from plugins.shared.tables.names import ALL_SCHEMAS, split_name
-from plugins.traits import get_traits
 from plugins.transforms.function_code import locate_function
 
 _ITERATIONS = 20_000

@@ -19,7 +19,7 @@ from node.execution.pipeline.traced_transforms import TracedTransforms, narrow_b
 from node.execution.pipeline.versions import spell_names
 from node.spec.connections import strip_connection_url
 from node.spec.effective import deletes_rows, drop_operational_options
-from plugins.capabilities import ListsKeys, require_capability
+from plugins.catalog.capabilities import ListsKeys, require_capability
 
 ReadRows = Callable[[Collection[str] | None, CollectContext], AsyncGenerator[Batch, None]]
 """A function that reads the given fields of all rows of one table, like `ListsKeys.read_fields`."""

@@ -6,13 +6,13 @@ from msgspec.structs import asdict, replace
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionStream
 from collect_node.schema.spec import PluginTable, StreamSpec
+from node.base.systems import load_systems
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.stream_patterns import is_stream_pattern
-from node.systems import load_systems
 from plugins.shared.tables.names import INTERNAL_PREFIX, matches_name
 
 _NARROWING_OPTIONS = frozenset({"exclude", "key", "query", "stream"})

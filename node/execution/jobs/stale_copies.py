@@ -10,11 +10,11 @@ from urllib.parse import unquote
 
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import CollectError
+from node.base.systems import find_table_option
 from node.core.protocol.streams import narrow_job
 from node.execution.host.plugins import JobPlugins
 from node.spec import streams
-from node.systems import find_table_option
-from plugins.capabilities import ListsCopies, require_capability
+from plugins.catalog.capabilities import ListsCopies, require_capability
 from plugins.files.stores.address import open_store
 from state.facts import StreamPlan
 

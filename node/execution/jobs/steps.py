@@ -7,15 +7,15 @@ from collections.abc import Callable
 from collect_node._plugin.time_zones import normalize_zone
 from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
 from collect_node.schema.spec import StepSpec
+from node.base.error_summary import OUTPUT_SEPARATOR
 from node.core.protocol.jobs import JobReport, ProgressReport, StepsInput
-from node.error_summary import OUTPUT_SEPARATOR
 from node.execution.host.environment import read_original_variables
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import VARIABLE_PREFIX, mask_secrets
 from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql_sinks
 from node.spec.streams import has_placeholder
 from plugins.bridges.step import ProgramStep
-from plugins.capabilities import ListsCopies, RunsSql, require_capability
+from plugins.catalog.capabilities import ListsCopies, RunsSql, require_capability
 
 MAX_SHOWN_OUTPUT = 850
 """Characters of a program's output in an error. The whole error has at most `failures.MAX_MESSAGE_LENGTH`."""

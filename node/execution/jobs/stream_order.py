@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from plugins.capabilities import References
+from plugins.catalog.capabilities import References
 from state.facts import StreamPlan
 
 

@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
+from collect_node._data.text_times import INSTANT_KINDS, infer_time_type
+from collect_node._data.values import infer_type
 from collect_node._plugin.changes import ChangeContext
 from collect_node._plugin.data import SelectorMatches
-from collect_node._plugin.text_times import INSTANT_KINDS, infer_time_type
-from collect_node._plugin.values import infer_type
 from collect_node.plugin import CollectContext, Field, FollowsLog, Permanent, Record, Schema, ShardPlan, Source
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
@@ -38,9 +38,9 @@ from node.execution.jobs.source_tables import SourceTable, list_source_tables
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.choices import propose_key
-from plugins.capabilities import ChoosesOptions, require_capability
+from plugins.catalog.capabilities import ChoosesOptions, require_capability
+from plugins.catalog.traits import TRAITS, get_traits
 from plugins.shared.records.json_batches import to_json_batch
-from plugins.traits import TRAITS, get_traits
 
 TRIAL_TIMEOUT = 15.0
 """Seconds that the source gets on a node. The answer must come before a client gives up."""

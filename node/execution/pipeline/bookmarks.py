@@ -12,9 +12,9 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.ordering import advance_cursor
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.data import Bookmark
-from collect_node._plugin.ordering import advance_cursor
 from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import Checkpoint, CollectError, SinkHistory
 from collect_node.plurals import format_count

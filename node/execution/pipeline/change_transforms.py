@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node._data.types import NULL
 from collect_node._plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
@@ -36,7 +37,6 @@ from collect_node._plugin.changes import (
 )
 from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.remedies import SET_KEY
-from collect_node._plugin.types import NULL
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
 from node.core.protocol.jobs import JobStep
 from node.execution.host.change_rules import holds_mirror, publishes_changes

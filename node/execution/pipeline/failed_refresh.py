@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Sink, SinkHistory, Verifiable
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.task_identity import decode_identity, encode_identity
-from plugins.capabilities import ReopensGenerations, require_capability
+from plugins.catalog.capabilities import ReopensGenerations, require_capability
 
 
 def has_failed_refresh(info: JobInfo, index: int, history: SinkHistory) -> bool:

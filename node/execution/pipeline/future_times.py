@@ -5,12 +5,12 @@ The clock of such a source is unknown, so the node's clock is used. See `plugins
 
 from typing import Any
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import spell_like
-from collect_node._plugin.values import to_json_value
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_like
+from collect_node._data.values import to_json_value
 from collect_node.plugin import Batch, Columns
 from node.execution.host.plugins import JobPlugins
-from plugins.capabilities import HandlesFutureTimes
+from plugins.catalog.capabilities import HandlesFutureTimes
 from plugins.shared.reading import future
 
 

@@ -2,14 +2,14 @@
 
 from typing import Any
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.text_times import INSTANT_KINDS, has_zone
+from collect_node._data.values import to_json_value
 from collect_node._plugin.copies import CopyContext
-from collect_node._plugin.text_times import INSTANT_KINDS, has_zone
 from collect_node._plugin.time_zones import UTC
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Sink
 from node.execution.host.plugins import JobPlugins
-from plugins.capabilities import TracksNewestRows
+from plugins.catalog.capabilities import TracksNewestRows
 
 
 async def find_highest_value(plugins: JobPlugins, index: int, sink: Sink | TracksNewestRows) -> Any:

@@ -15,7 +15,7 @@ from node.execution.pipeline.bookmarks import create_mask_cipher, hash_parts
 from node.spec.connections import CONNECTION_KEYS
 from node.spec.effective import drop_operational_options
 from node.spec.streams import hash_stream_rules
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 
 _IGNORED_OPTIONS = (*CONNECTION_KEYS, "url", "path", "tables", "exclude", "temporary_slot")
 

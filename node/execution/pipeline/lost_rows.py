@@ -16,9 +16,9 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_like
 from collect_node._plugin.remedies import SetOption
-from collect_node._plugin.spelling import spell_like
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
 from node.core.starts.answers import StartReason, TableStart
@@ -26,7 +26,7 @@ from node.core.starts.inputs import NewestRows, RowLoss
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.effective import compute_lower_bound, deletes_rows, has_keys_in_all_sinks
-from plugins.capabilities import TracksNewestRows
+from plugins.catalog.capabilities import TracksNewestRows
 from plugins.shared.tables.row_marks import RowCheck
 
 DISMISS_RESTORED = "rewind-000000"

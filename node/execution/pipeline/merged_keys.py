@@ -14,7 +14,7 @@ from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.traced_transforms import narrow_batch
 from node.execution.pipeline.versions import spell_names
 from node.spec.streams import has_placeholder, has_several_streams
-from plugins.traits import TRAITS
+from plugins.catalog.traits import TRAITS
 
 REMEDY = (
     "add a column that tells the tables apart to the key, or leave out the key to keep all rows, or give each table "

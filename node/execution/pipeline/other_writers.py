@@ -28,7 +28,7 @@ from node.execution.pipeline.mask_keys import (
 )
 from node.execution.pipeline.task_identity import decode_identity, is_exclusive
 from node.spec.write_modes import FORMER_WRITER_NOTICE
-from plugins.capabilities import require_capability
+from plugins.catalog.capabilities import require_capability
 from plugins.changes.stops import MASK_KEY_CODE
 from plugins.shared.tables.scopes import name_main_task
 

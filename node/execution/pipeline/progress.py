@@ -9,9 +9,10 @@ from typing import Any, TypedDict
 
 import msgspec
 
+from collect_node._data.ordering import is_text_cursor, resume_maximum
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.ordering import is_text_cursor, resume_maximum
 from collect_node.plugin import Batch, Checkpoint, Dropped, Permanent, Position, Record, Retryable
+from node.base.problems import Refused
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
 from node.core.protocol.jobs import (
     DeadLetter,
@@ -32,7 +33,6 @@ from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.future_times import select_present_values
 from node.execution.pipeline.sink_conflicts import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
-from node.problems import Refused
 from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields
 
 _LEDGER_TIMEOUT = 600.0

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Comparable, Sink, SinkHistory, Verifiable
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
@@ -28,7 +28,7 @@ from node.spec.effective import deletes_rows, drop_operational_options
 from node.spec.kept_history import HISTORY_ID
 from node.spec.streams import has_placeholder
 from node.spec.write_modes import hash_filter
-from plugins.capabilities import DeletesByKey, require_capability
+from plugins.catalog.capabilities import DeletesByKey, require_capability
 
 ALL_REWINDS = "rewind"
 """The prefix of the id of each dismissible warning. Alone, it dismisses all warnings that the source went back."""

@@ -23,7 +23,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys, bind_solo_keys
 from node.execution.pipeline.transform_thread import TransformThread
 from node.execution.pipeline.transforms import ShardTransforms
-from plugins.capabilities import TransformsManyRuns, require_capability
+from plugins.catalog.capabilities import TransformsManyRuns, require_capability
 
 CALL_INTERVAL = 0.05
 """The least seconds between the starts of two calls from a queue. The first row batch waits for nothing."""

@@ -70,7 +70,7 @@ from node.execution.pipeline.task_identity import (
     encode_identity,
     hash_transforms,
 )
-from plugins.capabilities import require_capability
+from plugins.catalog.capabilities import require_capability
 
 
 class ShardsLost(Retryable):

@@ -27,7 +27,7 @@ from node.execution.pipeline.provenance import can_delete_by_key, needs_provenan
 from node.execution.pipeline.task_identity import IdentityAuthor, TaskIdentity, decode_identity, hash_transforms
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
-from plugins.capabilities import TracksNewestRows, require_capability
+from plugins.catalog.capabilities import TracksNewestRows, require_capability
 from plugins.shared.tables.row_marks import RowCheck
 from state.facts import FIRST_RUN
 

@@ -38,7 +38,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
 from node.execution.pipeline.versions import VersionFilter, create_version_filter
-from plugins.capabilities import AcceptsEncodedRows, BuffersRecords, require_capability
+from plugins.catalog.capabilities import AcceptsEncodedRows, BuffersRecords, require_capability
 from plugins.shared.records.json_batches import to_json_batch
 
 

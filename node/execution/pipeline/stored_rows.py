@@ -6,10 +6,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._data.text_times import has_zone
+from collect_node._data.values import to_json_value
 from collect_node._plugin.copies import CopyContext, RowSelection
-from collect_node._plugin.text_times import has_zone
 from collect_node._plugin.time_zones import UTC_ZONES, TableZones
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, Comparable
 from node.execution.host.plugins import JobPlugins
 from plugins.shared.tables.scopes import add_scope_to_key

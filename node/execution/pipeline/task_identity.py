@@ -17,7 +17,7 @@ from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.lost_rows import Reread
 from node.execution.pipeline.mask_keys import KeyBinding, has_mask_keys, list_bindings
 from node.spec.write_modes import hash_filter, hash_target_list
-from plugins.capabilities import TracksNewestRows
+from plugins.catalog.capabilities import TracksNewestRows
 from state.facts import Millis
 
 RESUBMIT_WINDOW_MS = 86_400_000
@@ -61,7 +61,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         provenance: For an upsert, where its rows came from, and whether `on_delete` may remove them.
         is_command: Whether the task is a call of `collect copy`.
         log: The description of the change stream, if a command follows a log.
-        target_log: The state of a target that follows a log; see `node.targets.logs`.
+        target_log: The state of a target that follows a log; see `node.features.targets.logs`.
         keeps_marks: Whether the run marks its newest rows, so that the next run can notice a restore.
         reread: The rows below the cursor that must be read again, if there are any.
         time_zones: The time zones of the table; see `node.execution.host.time_zones`.

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.values import to_json_value
+from collect_node._data import types
+from collect_node._data.values import to_json_value
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema
 from node.core.protocol.jobs import NO_STEP, JobStep

@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering, types
+from collect_node._data import ordering, types
+from collect_node._data.values import convert_value, infer_type, to_json_value
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.values import convert_value, infer_type, to_json_value
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Comparable, Record, Type
 from node.execution.host.plugins import JobPlugins

@@ -28,8 +28,8 @@ from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
 from node.execution.stages.transforming import TransformStage
-from plugins.capabilities import ReadsParents
-from plugins.traits import TRAITS
+from plugins.catalog.capabilities import ReadsParents
+from plugins.catalog.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """The cadence of a replay of dead letters: one commit, and one report that lists every record rejected again."""

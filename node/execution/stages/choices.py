@@ -8,7 +8,7 @@ from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.pipeline.stage import Stage
 from node.execution.stages.keyless_appends import ID_FIELDS, appends_for_lack_of_key
-from plugins.capabilities import ChoosesOptions
+from plugins.catalog.capabilities import ChoosesOptions
 
 
 def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:

@@ -4,7 +4,7 @@ from collect_node.plugin import Checkpoint
 from node.execution.checks.cursor_gaps import warn_of_added_columns, warn_of_shared_cursor
 from node.execution.checks.rewinds import check_rewind
 from node.execution.pipeline.stage import Stage
-from plugins.capabilities import ReadsParents
+from plugins.catalog.capabilities import ReadsParents
 
 
 class CursorStage(Stage):

@@ -10,9 +10,9 @@ from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
+from plugins.catalog.traits import TRAITS
 from plugins.shared.records.error_messages import may_be_error_message
 from plugins.shared.records.status_envelopes import read_status_envelope
-from plugins.traits import TRAITS
 
 _DOCUMENT_START = re.compile(
     r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$|(http\S* )?[45]\d\d[ :-]+"

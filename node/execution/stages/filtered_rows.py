@@ -19,8 +19,8 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
+from collect_node._data.values import to_json_value
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.values import to_json_value
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
 from node.execution.host.dead_letters import DeadLetters

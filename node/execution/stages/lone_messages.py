@@ -18,10 +18,10 @@ from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
 from node.execution.stages.error_documents import may_replace_by_document
 from node.spec.streams import has_placeholder
+from plugins.catalog.traits import TRAITS, is_download
 from plugins.files.outputs import remove_work_folders
 from plugins.shared.records.status_envelopes import read_envelope_with_detail, read_status_envelope
 from plugins.shared.tables.names import INTERNAL_PREFIX
-from plugins.traits import TRAITS, is_download
 
 MAX_MESSAGE_FIELDS = 5
 """The most fields that a record may have to be taken for a message although its field names are unknown."""

@@ -15,7 +15,7 @@ from node.execution.pipeline.sinks import ShardSinks
 from node.execution.stages.mirror_counts import name_table_stream
 from node.spec import streams
 from node.spec.fields import list_needed_fields
-from plugins.capabilities import AltersMirrors, require_capability
+from plugins.catalog.capabilities import AltersMirrors, require_capability
 
 
 class MirrorAlterations:

@@ -6,7 +6,7 @@ from collect_node._plugin.time_zones import UTC, load_zone, normalize_zone, to_l
 from collect_node.plugin import Batch
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
-from plugins.capabilities import HasTimeZone
+from plugins.catalog.capabilities import HasTimeZone
 
 
 def reads_from_start(info: JobInfo) -> bool:

@@ -17,7 +17,7 @@ from collect_node._plugin.blocking import cancelled_calls, locate_plugin_line
 from collect_node.plugin import Plugin
 from node.execution.host.notices import current_notices
 from node.execution.workers.watchdog import UNRESPONSIVE_AFTER, OverdueCall
-from plugins.registry import list_plugin_packages
+from plugins.catalog.registry import list_plugin_packages
 
 CHECK_INTERVAL = 0.5
 """Seconds between two looks at the event loop."""

@@ -22,7 +22,7 @@ from collect_node._plugin.remedies import wording
 from collect_node.plugin import Retryable
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
-from node.calls import Ask
+from node.base.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
 from node.execution.host.fallbacks import suppress_shortcut_error
@@ -41,10 +41,10 @@ from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
 from node.spec.outside_plugins import list_plugin_references
-from plugins.registry import PluginRegistry, is_built_in
+from plugins.catalog.registry import PluginRegistry, is_built_in
 from plugins.shared.network.net import NetworkRules
 
-INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
+INSTALLED_PLUGINS = "plugins.catalog.registry:Registry.from_entry_points"
 """The function with which a worker finds its plugins, unless the node names another."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of the workers."""

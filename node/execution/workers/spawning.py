@@ -20,7 +20,7 @@ _spares: list[tuple[ChildProcess, socket.socket]] = []
 def start_spare_worker(main: WorkerMain | None = None) -> None:
     """Start a worker now, with the present environment, for a later `spawn_worker`. Raises OSError.
 
-    With `main`, fork this process and call it in the child. Ask `node.tuning.reserve_fork` first.
+    With `main`, fork this process and call it in the child. Ask `node.base.tuning.reserve_fork` first.
     """
     _spares.append(_start_worker(main))
 

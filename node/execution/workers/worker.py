@@ -21,6 +21,8 @@ from collect_node._plugin.remedies import TASK_WORDING, wording
 from collect_node.platform.loops import connect_socket, run_loop
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
 from collect_node.platform.sockets import inherit_socket
+from node.base.logs import mask_library_logs, report_loop_error
+from node.base.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, is_plain_success
 from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables, read_original_variables
@@ -61,8 +63,6 @@ from node.execution.workers.worker_protocol import (
     encode_frame,
 )
 from node.job_catalog import create_targets_source, handle_job
-from node.logs import mask_library_logs, report_loop_error
-from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
 from plugins.shared.concurrency import TaskSet
 from plugins.shared.network.net import NetworkRules

@@ -17,7 +17,7 @@ import psutil
 
 from collect_node.platform.loops import connect_socket
 from collect_node.platform.processes import ChildProcess
-from node.calls import Ask
+from node.base.calls import Ask
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, ProgressReport
 from node.execution.host.plugin_calls import CheckRunReading
 from node.execution.host.plugin_context import PluginCounters

@@ -16,8 +16,9 @@ from typing import Any, cast
 
 import msgspec
 
-from collect_node._plugin.nesting import MAX_REPORT_DEPTH, check_packed_depth
-from node.calls import Ask, Call, R, decode_call
+from collect_node._data.nesting import MAX_REPORT_DEPTH, check_packed_depth
+from node.base.calls import Ask, Call, R, decode_call
+from node.base.problems import Refused, build_refusal
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
 from node.execution.host.plugin_calls import PLUGIN_CALLS
@@ -25,7 +26,6 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.workers.watchdog import OverdueCall
-from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
 

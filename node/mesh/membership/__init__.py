@@ -26,6 +26,6 @@ member's join socket. So one seed is enough, and any number of nodes can start a
 Discovery (`seeds`, `mdns`) only proposes addresses of join sockets. Whether a node is there, and whether it belongs
 to this mesh, is proven by keys.
 
-May import: gossip, state.envelope, node.address, node.clock, node.files, node.security, node.mesh.transport, msgspec,
+May import: gossip, state.envelope, node.base, node.security, node.mesh.transport, msgspec,
 state.storage, collect_node, structlog, zmq, zeroconf, dns.
 """

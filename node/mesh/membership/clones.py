@@ -22,9 +22,9 @@ import zmq
 
 from collect_node._plugin.hosts import is_loopback
 from collect_node.platform.files import path_exists
-from node.address import get_host, list_local_addresses
-from node.clock import read_boottime
-from node.files import CannotStart
+from node.base.address import get_host, list_local_addresses
+from node.base.clock import read_boottime
+from node.base.data_directory import CannotStart
 from node.mesh.membership.clone_guard import CloneGuard
 from node.mesh.membership.join_client import JoinResult, join_with_key
 from node.mesh.membership.join_server import JoinFailed

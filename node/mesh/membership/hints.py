@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
-from node.clock import read_boottime
-from node.logs import get_logger
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
 from node.mesh.membership.mdns import MdnsAdvert, MdnsDiscovery
 from node.mesh.membership.reachability import ISOLATION_WARNING_DELAY
 from node.security.roster import Roster

@@ -18,9 +18,9 @@ from pathlib import Path
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from node.address import BadAddress, find_source_address, join_address, split_address
-from node.clock import read_boottime
-from node.logs import get_logger
+from node.base.address import BadAddress, find_source_address, join_address, split_address
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
 from node.mesh.membership.clone_guard import ProcessReport
 from node.mesh.membership.join_server import (
     DECODE_ERRORS,

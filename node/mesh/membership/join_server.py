@@ -30,7 +30,7 @@ from dataclasses import dataclass
 import msgspec
 import zmq
 
-from node.logs import get_logger
+from node.base.logs import get_logger
 from node.mesh.membership.clone_guard import ProcessReport
 from node.mesh.transport.base import SocketReader, SyncContext
 from node.mesh.transport.gate import JOIN_ZAP_DOMAIN

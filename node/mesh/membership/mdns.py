@@ -26,8 +26,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from collect_node._plugin.hosts import is_loopback
 from gossip.identity import NodeId
-from node.address import LOOPBACK, BadAddress, list_local_addresses, split_address
-from node.logs import get_logger
+from node.base.address import LOOPBACK, BadAddress, list_local_addresses, split_address
+from node.base.logs import get_logger
 from node.mesh.membership.seeds import ProposeAddresses
 from plugins.shared.concurrency import cancel_and_wait, wait_for_event
 

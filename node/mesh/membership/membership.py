@@ -17,8 +17,8 @@ import msgspec
 from gossip.effects import Changed, Conflict, Leave, Retire, SetMeta
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState, Meta, encode_meta
-from node.clock import read_boottime
-from node.logs import get_logger
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
 from node.mesh.membership.enrollment import Enrollment
 from node.mesh.membership.own_address import Admission
 from node.mesh.membership.swim_driver import MembershipConfig, NodeCredentials, SwimDriver

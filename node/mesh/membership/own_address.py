@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from collect_node._plugin.hosts import is_loopback
-from node.address import find_outward_address, list_local_addresses
+from node.base.address import find_outward_address, list_local_addresses
 
 ADDRESS_CHECK_INTERVAL = 2.0  # seconds
 MIN_DELAY = 3.0

@@ -13,8 +13,8 @@ import ipaddress
 import socket
 from collections.abc import Mapping, Sequence
 
-from node.address import WILDCARDS, list_local_addresses, split_address
-from node.logs import get_logger
+from node.base.address import WILDCARDS, list_local_addresses, split_address
+from node.base.logs import get_logger
 
 ISOLATION_WARNING_DELAY = 10.0
 """Seconds. By then, nodes that started together have met, even if a hello had to be repeated."""

@@ -29,7 +29,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from node.logs import get_logger
+from node.base.logs import get_logger
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.roster import BUCKETS, BadRoster, Roster, RosterEntry, get_roster_bucket

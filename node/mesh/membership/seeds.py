@@ -21,8 +21,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
-from node.address import BadAddress, join_address, shift_port, split_address
-from node.logs import get_logger
+from node.base.address import BadAddress, join_address, shift_port, split_address
+from node.base.logs import get_logger
 from node.mesh.transport.base import Backoff
 
 if TYPE_CHECKING:

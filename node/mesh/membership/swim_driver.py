@@ -22,9 +22,9 @@ from gossip.effects import Changed, Conflict, Contact, Event, Forget, Lagged, Le
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, Meta
 from gossip.swim import Swim
-from node.address import choose_advertised_address, get_host, join_address, shift_port, split_address
-from node.clock import read_boottime
-from node.logs import get_logger
+from node.base.address import choose_advertised_address, get_host, join_address, shift_port, split_address
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
 from node.mesh.membership.clone_guard import CloneGuard, ProcessReport
 from node.mesh.membership.clones import challenge_forever, list_join_addresses
 from node.mesh.membership.enrollment import Enrollment

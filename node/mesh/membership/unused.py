@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from collect_node.platform.files import path_exists, replace_path, sync_folder
-from node.logs import get_logger
+from node.base.logs import get_logger
 from node.mesh.membership.founding import FOUNDER_FILE, has_met_members
 from node.security.keys import CLUSTER_KEY_FILE, NODE_KEY_FILE
 from node.security.roster import ROSTER_FILE

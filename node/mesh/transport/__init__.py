@@ -18,6 +18,6 @@ Every bound socket is a CURVE server with an enforced ZAP domain. Domain `mesh` 
 connection is admitted. A receiver takes the sender's identity from the authenticated key only, never from a
 routing id or a message body.
 
-May import: gossip.identity, node.address, node.logs, node.problems, node.security, msgspec, zmq.
+May import: gossip.identity, node.base, node.security, msgspec, zmq.
 It does not know what messages mean.
 """

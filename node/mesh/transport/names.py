@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from cachetools import FIFOCache
 
-from node.logs import get_logger
+from node.base.logs import get_logger
 
 REFRESH_INTERVAL = 5.0
 """Seconds after which a name that is in use is resolved again, since its host may have got another address."""

@@ -30,7 +30,8 @@ from typing import TypeVar
 import zmq
 
 from gossip.identity import NodeId
-from node.address import BadAddress, get_host, join_address, split_address
+from node.base.address import BadAddress, get_host, join_address, split_address
+from node.base.problems import MessageTooLarge
 from node.mesh.transport.base import (
     CONTROL_HWM,
     MAX_CONTROL_BYTES,
@@ -43,7 +44,6 @@ from node.mesh.transport.base import (
 )
 from node.mesh.transport.gate import MESH_ZAP_DOMAIN
 from node.mesh.transport.names import NODE_NAMES, is_host_name, is_numeric_host
-from node.problems import MessageTooLarge
 from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster
 

@@ -21,9 +21,9 @@ from yarl import URL
 from collect_node._plugin.hosts import is_loopback
 from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.config.setting import SecretField, Setting
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.settings import MeshSettings
 from node.spec.model import RequestBody
 from node.spec.problems import MASK

@@ -13,8 +13,8 @@ from collect_node.schema.tasks import Problem
 from node.api.context import CALLER, Caller
 from node.api.route import get, post
 from node.api.signature import Param
-from node.logs import get_logger
-from node.problems import Refused
+from node.base.logs import get_logger
+from node.base.problems import Refused
 from node.service import Service, ServiceHost
 from node.services.access.oidc import PROVIDER, OidcClient
 from node.services.access.tokens import TokenManager

@@ -15,11 +15,11 @@ from node.api.auth import OWNER
 from node.api.context import Caller, record_change
 from node.api.response import Reply
 from node.api.route import delete, get, post
-from node.calls import Call, CreatedToken, RecordRevocation, handles
+from node.base.calls import Call, CreatedToken, RecordRevocation, handles
+from node.base.logs import get_logger
+from node.base.problems import build_not_found, build_refusal
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
 from node.mesh.membership.enrollment import Enrollment
-from node.problems import build_not_found, build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.access_tokens import NAME_PATTERN, AccessTokenRecord, generate_token, hash_access_token
 from node.security.roster import BadRoster

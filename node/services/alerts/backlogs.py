@@ -5,14 +5,14 @@ import contextlib
 from collections.abc import Callable
 
 from collect_node.plugin import Source
+from node.base.problems import Refused
 from node.core.change_view import is_cancelled
 from node.core.scheduling.task import LiveTask
-from node.problems import Refused
 from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task
-from plugins.capabilities import ReadsOffsets
+from plugins.catalog.capabilities import ReadsOffsets
 from sharding.ids import TaskId
 
 MEASURE_SECONDS = 10.0

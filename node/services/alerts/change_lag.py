@@ -13,13 +13,13 @@ from collect_node.plugin import Source
 from collect_node.plurals import abbreviate_names
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.tasks import ChangeStatus
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused
 from node.core.change_view import describe_changes, is_cancelled
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import ReplicationSlotsJob, TargetReplicationSlot
-from node.problems import Refused
 from node.replication_slots import REPLICATION_SLOT_LAG, SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from collect_node.schema.alerts import AlertGroup
-from node.calls import TaskScan
+from node.base.calls import TaskScan
 from node.core.scheduling.task import LiveTask
 from node.spec.diff_tasks import is_diff_task_name, parse_diff_task_name, read_comparison
 from sharding.ids import TaskId

@@ -21,21 +21,21 @@ from collect_node._plugin.faults import Fault
 from collect_node.schema.alerts import AlertExample
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused
 from node.core.change_view import is_cancelled
 from node.core.protocol.jobs import Job
 from node.core.protocol.wire import WireJob, pack_job, unpack_job
 from node.core.scheduling.server_keys import ServerKey, derive_server_keys
 from node.core.scheduling.task import HOST_FAILURE_SHOWN_MS, LiveTask
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job, build_table_probe_job
-from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts.settings import WAIT
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from node.spec.connections import make_connection_key
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 from sharding.ids import TaskId
 from state.facts import HostFailure
 

@@ -17,7 +17,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
 from collect_node.schema.cluster import CONFLICTS
-from node.calls import REGION_CONCERN_PREFIX
+from node.base.calls import REGION_CONCERN_PREFIX
 from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import hash_to_id, merge_symptom_groups
 

@@ -8,8 +8,8 @@ from collect_node.plurals import format_count
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import QUARANTINED
+from node.base.error_summary import ELISION, OUTPUT_SEPARATOR, describe_similar_errors
 from node.core.task_view import format_timestamp
-from node.error_summary import ELISION, OUTPUT_SEPARATOR, describe_similar_errors
 from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
 from node.services.alerts.outages import SOME_SOURCES
 from node.services.alerts.symptoms import hash_to_id

@@ -4,12 +4,12 @@ from collections.abc import Iterator
 
 from collect_node._plugin.faults import REMEDY_SEPARATOR, Fault
 from collect_node.schema.alerts import AlertExample
+from node.base.error_summary import elide_url_paths
 from node.core.outage_view import describe_outage
 from node.core.scheduling.outages import Outage, Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.server_keys import list_credentials
 from node.core.scheduling.task import LiveTask
-from node.error_summary import elide_url_paths
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from sharding.ids import TaskId
 

@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from collect_node._plugin.changes import ChangePosition
 from collect_node._plugin.faults import TABLE_STOPPED, Fault
 from collect_node.schema.alerts import AlertExample
-from node.calls import AlertTenant, NoteAssignedAlert, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import AlertTenant, NoteAssignedAlert, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.error_summary import normalize_error
+from node.base.problems import Refused
 from node.core.change_view import CHECKPOINT_SECONDS, find_change_position, is_cancelled
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.task import LiveTask
-from node.error_summary import normalize_error
 from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
-from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts.settings import WAIT

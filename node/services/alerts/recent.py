@@ -13,7 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
 from node.core.counts import MIN_TASKS_FOR_SHARE
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.scheduling.task import LiveTask

@@ -10,7 +10,7 @@ from collect_node.schema.alerts import Alert, AlertStatus, NewAlert, NewSilence,
 from node.api.context import Caller, record_change
 from node.api.request import IdempotencyKey, TenantFilter
 from node.api.route import delete, get, post
-from node.problems import build_not_found, build_refusal
+from node.base.problems import build_not_found, build_refusal
 from node.services.alerts.lifecycle import mark_alert_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
 from node.services.alerts.symptoms import hash_to_id

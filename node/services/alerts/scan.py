@@ -16,12 +16,12 @@ from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
 from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.error_summary import normalize_error
+from node.base.problems import Refused
 from node.core.protocol.jobs import REGION_UNREACHABLE
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
-from node.error_summary import normalize_error
-from node.problems import Refused
 from node.runtime.task_index import run_paced
 from node.service import ServiceHost
 from node.services.alerts.backlogs import BacklogWatcher

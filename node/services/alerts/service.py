@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
-from node.calls import ListLaggingTasks, ReadTaskScan, TaskScan, handles
-from node.logs import get_logger
+from node.base.calls import ListLaggingTasks, ReadTaskScan, TaskScan, handles
+from node.base.logs import get_logger
 from node.service import Metric, Service, ServiceHost
 from node.services.alerts.lifecycle import limit_causes
 from node.services.alerts.messages import to_concern

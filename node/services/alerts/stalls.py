@@ -18,15 +18,15 @@ from typing import NamedTuple
 
 from collect_node._plugin.faults import Fault
 from collect_node.schema.alerts import AlertExample
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.error_summary import normalize_error
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.retries import is_outage
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.task_view import explain_blocked_task, explain_waiting_task
-from node.error_summary import normalize_error
 from node.service import ServiceHost
 from node.services.alerts.settings import STALLED_AFTER
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom

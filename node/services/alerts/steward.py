@@ -13,10 +13,11 @@ from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSet
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from node.api.route import get, post
-from node.calls import Call, ListConcerns, ReadConflictConcern, handles
-from node.clock import read_boottime
-from node.logs import get_logger
-from node.problems import Refused, build_not_found
+from node.base.calls import Call, ListConcerns, ReadConflictConcern, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_not_found
+from node.base.site_calls import ListSites
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts import lifecycle
@@ -26,7 +27,6 @@ from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RES
 from node.services.alerts.sites import find_site_symptoms
 from node.services.alerts.store import AlertStore
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_symptom_groups
-from node.site_calls import ListSites
 
 log = get_logger(__name__)
 

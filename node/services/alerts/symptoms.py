@@ -14,10 +14,10 @@ from collect_node._plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notic
 from collect_node.grouping import group_by
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
+from node.base.error_summary import describe_dead_letters, normalize_error
 from node.core.change_view import find_change_position
 from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
-from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
 from node.spec.diff_tasks import DIFFERENT, FINDINGS, NOT_COMPARED, is_diff_task_name, read_comparison
 from node.spec.units import format_duration

@@ -20,10 +20,10 @@ from collect_node.schema.access import AuditEntry
 from collect_node.schema.sites import SITE_PATH
 from node.api.context import CALLER, CHANGE
 from node.api.route import get_route
-from node.calls import Call, RecordAuditEntry, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, RecordAuditEntry, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
 from node.services.audit.chain import AuditChain, LogTampered
 from node.spec.problems import MASK, escape_pointer
 from plugins.shared.options.credential_names import Certainty, rate_credential

@@ -15,11 +15,11 @@ from node.api.request import PageSize, TenantFilter
 from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, ExpireAuditEntries, RecordAuditEntry, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, ExpireAuditEntries, RecordAuditEntry, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_parameter_error, build_refusal
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
-from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.services.audit.chain import AuditChain

@@ -3,5 +3,5 @@
 service.py   /v1/backup; decides when to write and when to try a restore
 shipper.py   writes this node's series, and reads it back
 
-The format is in `node.backup`, because `collect backup restore` reads it too.
+The format is in `node.features.backup`, because `collect backup restore` reads it too.
 """

@@ -9,12 +9,12 @@ from functools import partial
 
 from collect_node.schema.backup import BackupStatus, DrillResult, SettingsBackup
 from node.api.route import get, post
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import build_refusal
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
 from node.mesh.membership.enrollment import Enrollment
-from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
 from node.security.roster import BadRoster
 from node.service import Metric, Service, ServiceHost

@@ -1,4 +1,4 @@
-"""Writes this node's series of the backup (`node.backup`), and reads it back for a drill."""
+"""Writes this node's series of the backup (`node.features.backup`), and reads it back for a drill."""
 
 import asyncio
 import contextlib
@@ -11,12 +11,12 @@ import msgspec
 from pyroaring import BitMap
 
 from collect_node.schema.backup import DrillResult
-from node.backup import objects
-from node.backup.objects import BackupEntry, BackupObject
-from node.backup.replay import BackupReplay, list_backup_days
-from node.backup.stores import BackupStore
-from node.clock import read_boottime, read_wall_ms
+from node.base.clock import read_boottime, read_wall_ms
 from node.core.task_view import format_timestamp
+from node.features.backup import objects
+from node.features.backup.objects import BackupEntry, BackupObject
+from node.features.backup.replay import BackupReplay, list_backup_days
+from node.features.backup.stores import BackupStore
 from node.service import ServiceHost
 from sharding.slots import format_slot
 from state import facts as model

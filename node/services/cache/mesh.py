@@ -15,9 +15,9 @@ from pathlib import Path
 
 from collect_node.platform.files import configure_sqlite
 from gossip.identity import NodeId
-from node.calls import Call
+from node.base.calls import Call
+from node.base.problems import Refused
 from node.execution.host.plugin_calls import MAX_CACHE_BYTES
-from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from sharding.placement import rank_nodes

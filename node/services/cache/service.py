@@ -5,9 +5,9 @@ import time
 from collections import Counter
 from collections.abc import Iterable
 
-from node.calls import handles
+from node.base.calls import handles
+from node.base.problems import build_refusal
 from node.execution.host.plugin_calls import ReadCache, WriteCache
-from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.cache.entry import CacheKey, CacheLevel
 from node.services.cache.memory import MemoryLevel

@@ -15,12 +15,12 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
 from gossip.identity import NodeId
 from gossip.member import MemberState, negotiate_protocol
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.error_summary import normalize_error
+from node.base.logs import get_logger
 from node.core.machine import Core
 from node.core.quorum.quorum import ALONE_REMEDY
 from node.core.task_view import format_timestamp
-from node.error_summary import normalize_error
-from node.logs import get_logger
 from node.service import ServiceHost
 from node.services.cluster.regions import CHECKS_BEFORE_WARNING, RegionView
 from sharding.slots import make_slot

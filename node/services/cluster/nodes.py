@@ -15,12 +15,12 @@ from gossip.member import LIVE, Member, MemberState
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, post
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core.machine import Core
 from node.core.task_view import LOST_REGION_GUIDE
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref

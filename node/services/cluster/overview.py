@@ -26,10 +26,10 @@ from collect_node.schema.cluster import (
 )
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
-from node.calls import Call, ListConcerns, ListLaggingTasks, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, ListConcerns, ListLaggingTasks, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import build_not_found, build_refusal
 from node.core.task_view import format_timestamp
-from node.problems import build_not_found, build_refusal
 from node.runtime.colours import assign_colours
 from node.service import ServiceHost
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern

@@ -12,7 +12,7 @@ from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.context import Caller
 from node.api.route import get
-from node.calls import Call, handles
+from node.base.calls import Call, handles
 from node.core.scheduling.task import LiveTask
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task_name

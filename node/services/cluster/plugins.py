@@ -10,14 +10,14 @@ import msgspec
 from gossip.identity import NodeId
 from node.api.response import JSON, NDJSON
 from node.api.route import get
-from node.calls import Call, handles
-from node.problems import Refused, build_not_found
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_not_found
+from node.base.systems import describe_installation
 from node.runtime.calls import NoAnswer
 from node.runtime.mesh_plugins import map_outside_versions
 from node.service import ServiceHost
-from node.systems import describe_installation
-from plugins.registry import PluginInfo
-from plugins.versions import rank_version
+from plugins.catalog.registry import PluginInfo
+from plugins.catalog.versions import rank_version
 
 DESCRIBE_TIMEOUT = 2.0
 """Seconds that a node has to describe a plugin. Without its answer, only the name and the versions are listed."""

@@ -16,11 +16,11 @@ from collect_node.grouping import group_pairs
 from collect_node.schema.cluster import Concern, Region
 from gossip.identity import NodeId
 from gossip.member import LIVE, MemberState
-from node.calls import REGION_CONCERN_PREFIX
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import REGION_CONCERN_PREFIX
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
 from node.core.machine import Core
 from node.core.task_view import LOST_REGION_GUIDE, format_timestamp
-from node.logs import get_logger
 from node.spec.units import format_duration
 
 CHECKS_BEFORE_WARNING = 2

@@ -11,9 +11,11 @@ from collect_node.schema.cluster import CONFLICTS, MAX_CLUSTER_CONFLICTS, Cluste
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import Reply
 from node.api.route import get
-from node.calls import ListConflicts, ReadTaskScan, TaskScan
-from node.clock import read_boottime
-from node.problems import build_refusal
+from node.base.calls import ListConflicts, ReadTaskScan, TaskScan
+from node.base.clock import read_boottime
+from node.base.problems import build_refusal
+from node.base.site_calls import CountSites, ListSiteProblems
+from node.base.systems import load_systems
 from node.service import Metric, Service, ServiceHost
 from node.services.cluster.history_growth import HistoryGrowth
 from node.services.cluster.metrics import collect_node_metrics
@@ -23,8 +25,6 @@ from node.services.cluster.placement import PlacementReport
 from node.services.cluster.plugins import PluginLists
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, mention_conflicts, mention_regions, merge_scans
-from node.site_calls import CountSites, ListSiteProblems
-from node.systems import load_systems
 from state.storage.archive import CorruptData
 
 PROBES = ("/healthz", "/readyz", "/metrics")

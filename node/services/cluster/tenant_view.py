@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from collect_node.grouping import sum_pairs
 from collect_node.schema.cluster import CONFLICTS, Concern, MeshHealth, MeshOverview
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
 from node.service import ServiceHost
 from node.services.cluster.health import judge_health
 from node.services.cluster.overview import HISTORY_LENGTH, HISTORY_STEP, ClusterOverview, sum_histories

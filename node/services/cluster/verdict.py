@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import DataCheck, DataVerdict, VerdictTone
-from node.calls import TaskScan
+from node.base.calls import TaskScan
 from node.core.counts import MIN_TASKS_FOR_SHARE
 
 

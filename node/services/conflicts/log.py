@@ -5,7 +5,7 @@ import hashlib
 import msgspec
 from msgspec.structs import replace
 
-from node.calls import ChangeAuthor
+from node.base.calls import ChangeAuthor
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords
 

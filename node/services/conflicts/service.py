@@ -14,7 +14,7 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.request import PathId
 from node.api.route import delete, get
-from node.calls import (
+from node.base.calls import (
     CreatedToken,
     ListConflicts,
     ReadConflictConcern,
@@ -23,11 +23,11 @@ from node.calls import (
     RecordRevocation,
     handles,
 )
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_not_found, build_refusal
 from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.core.task_view import format_timestamp
-from node.logs import get_logger
-from node.problems import Refused, build_not_found, build_refusal
 from node.security.setting_history import SettingConflict
 from node.service import Service, ServiceHost
 from node.services.conflicts import view

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from node.calls import ChangeAuthor
+from node.base.calls import ChangeAuthor
 from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS, Setting
 from node.security.revisions import UNSET, Revision
 from node.security.setting_history import SettingConflict

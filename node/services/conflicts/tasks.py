@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from node.calls import ChangeAuthor
+from node.base.calls import ChangeAuthor
 from node.core.conflict_view import redact_urls
 from node.core.lost_commands import LostCommand, find_lost_commands, has_concurrent_commands
 from node.services.conflicts.log import ConflictRecord, RecordedChange, derive_conflict_id, encode_value

@@ -5,7 +5,7 @@ deletion are deleted with the tenant. The newer ones remain and fail: a node can
 tenant of that name, of whose creation it may not have heard yet.
 """
 
-from node.calls import ChangeAuthor
+from node.base.calls import ChangeAuthor
 from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.runtime.settings import MeshSettings
 from node.services.conflicts.log import ConflictRecord, RecordedChange, derive_conflict_id

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from collect_node.grouping import group_by
-from node.calls import ChangeAuthor, CreatedToken
+from node.base.calls import ChangeAuthor, CreatedToken
 from node.security.roster import BadRoster
 from node.security.shared_records import SharedRecords
 from node.services.conflicts.log import (

@@ -13,8 +13,8 @@ from pamqp.commands import Basic
 
 from collect_node.plugin import Retryable
 from node.api.response import JSON
+from node.base.logs import get_logger
 from node.config.stores import StoreConfig
-from node.logs import get_logger
 from node.runtime.events import StreamEvent, expand_task_ids
 from node.service import ServiceHost
 from node.services.external_stores.rabbitmq import build_options, create_publisher, run_until_one_ends

@@ -23,9 +23,9 @@ from collect_node.plugin import Retryable
 from collect_node.schema.tasks import Problem
 from node.api.app import MAX_BODY
 from node.api.response import TOML
-from node.calls import SubmitTaskFile
+from node.base.calls import SubmitTaskFile
+from node.base.problems import Refused, build_refusal
 from node.config.stores import StoreConfig
-from node.problems import Refused, build_refusal
 from node.service import ServiceHost
 from node.services.external_stores.rabbitmq import build_options, create_publisher, run_until_one_ends
 from node.spec.check import parse_json

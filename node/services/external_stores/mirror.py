@@ -17,9 +17,9 @@ from pyroaring import BitMap
 from collect_node.grouping import chunk_by_count
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Finding
-from node.clock import read_boottime, read_wall_ms
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused
 from node.core.task_view import TaskReader
-from node.problems import Refused
 from node.service import ServiceHost
 from node.services.external_stores.rows import (
     AHEAD,

@@ -8,7 +8,7 @@ import msgspec
 from pymongo import ReplaceOne
 from pymongo.errors import BulkWriteError
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from node.config.stores import StoreConfig
 from node.services.external_stores.rows import COLUMNS, LETTERS, RUNS, TASKS, MirrorRow, Values
 from plugins.mongodb.connection import MongoConnection, MongoOptions, translate_mongo_errors

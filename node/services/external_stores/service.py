@@ -7,10 +7,10 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from collect_node.plugin import CollectError
-from node.calls import MirrorFindings, VerifyMirror, handles
+from node.base.calls import MirrorFindings, VerifyMirror, handles
+from node.base.logs import get_logger
+from node.base.problems import build_refusal
 from node.config.stores import MIRRORS
-from node.logs import get_logger
-from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.external_stores.mirror import STORE_TIMEOUT, Mirror
 from node.services.external_stores.rows import MirrorStore

@@ -15,12 +15,12 @@ import math
 import msgspec
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.problems import Refused
 from node.core.scheduling.closed_keys import admit_probe, list_probe_candidates
 from node.core.scheduling.rate_queues import Demand, RateKey
 from node.execution.host.shared_rate import CLOSED_KEY, qualify_rate_key
-from node.problems import Refused
 from node.service import ServiceHost
 from node.services.resources.permits import PermitQueue, SharedPermits
 from node.services.resources.rates import RATES, PriorityTally, SharedRates

@@ -15,12 +15,12 @@ from collect_node.schema.cluster import Allocation
 from node.api.request import NameParam, OwningTenant
 from node.api.route import delete, put
 from node.api.signature import From
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.problems import Refused, build_not_found, build_refusal
 from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate, explain_missing_limit, qualify_rate_key
-from node.problems import Refused, build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.resources.permits import CLIENT_PREFIX, SharedPermits
 from node.spec.model import RequestBody

@@ -14,8 +14,8 @@ from collections.abc import Callable
 import msgspec
 
 from collect_node.schema.spec import DEFAULT_PRIORITY, Count
-from node.calls import handles
-from node.clock import read_boottime
+from node.base.calls import handles
+from node.base.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
 from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.shared_rate import RENEWAL_INTERVAL

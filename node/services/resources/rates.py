@@ -27,12 +27,12 @@ import msgspec
 
 from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
-from node.calls import Call, R, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, R, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused, build_refusal
 from node.config.setting import Setting, drop_qualified_value
 from node.core.scheduling.circuit_breaker import PROBE_POLL_INTERVAL, ProbeTimer
 from node.execution.host.plugin_calls import ReportResponse, RequestReservations, Reservations
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.locks import describe_lock_holder, find_lock_holder
 from node.service import ServiceHost

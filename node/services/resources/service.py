@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from collect_node.plugin import Source
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.problems import build_refusal
 from node.execution.host.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
-from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.resources.admissions import AdmissionControl, AdmissionRequests
 from node.services.resources.allocations import Allocations
@@ -15,7 +15,7 @@ from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec, may_have_key
-from plugins.traits import reserves_with_rate_key
+from plugins.catalog.traits import reserves_with_rate_key
 
 
 class ResourceService(Service):

@@ -9,8 +9,8 @@ import msgspec
 from collect_node.schema.cluster import ResourceUse
 from node.api.context import Caller
 from node.api.route import get
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
 from node.execution.host.plugin_calls import ListResources
 from node.execution.host.shared_rate import qualify_rate_key
 from node.service import ServiceHost

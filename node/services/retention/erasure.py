@@ -16,23 +16,23 @@ import msgspec
 from collect_node.plugin import CollectError, Erasure
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
-from node.calls import Call, R, handles
+from node.base.calls import Call, R, handles
+from node.base.problems import Refused
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.execution.host.job_calls import EraseJob
 from node.execution.host.plugin_context import TaskLocks
-from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.retention.support import ERASE_REMEDY, explain_unerasable, list_unerasable_sinks
 from node.spec.effective import decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.streams import has_placeholder, has_several_streams, makes_subfolders
-from plugins.capabilities import ReadsSmallStreams
-from plugins.registry import Registry
-from plugins.traits import get_traits
+from plugins.catalog.capabilities import ReadsSmallStreams
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import get_traits
 from sharding.ownership import NO_TOKEN
 from state.commands import ReplaceSpec
 from state.entries import RunFacts, TaskFacts

@@ -6,8 +6,8 @@ import re
 from collect_node.plugin import Erasure
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
-from node.calls import Call, FindTaskOwner, handles
-from node.problems import Refused
+from node.base.calls import Call, FindTaskOwner, handles
+from node.base.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.task_log_file import LogLine
 from node.service import ServiceHost

@@ -12,9 +12,9 @@ from collect_node.schema.tasks import DeletionReport
 from node.api.context import Caller, record_change
 from node.api.request import Confirmed, TenantFilter
 from node.api.route import post
-from node.calls import Call, CheckRetentionRules, ExpireMeshLogs, handles
-from node.logs import get_logger
-from node.problems import require_confirmation
+from node.base.calls import Call, CheckRetentionRules, ExpireMeshLogs, handles
+from node.base.logs import get_logger
+from node.base.problems import require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.retention.log_erasure import LogErasures
 from node.services.retention.rules import RULES, RUNS

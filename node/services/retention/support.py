@@ -6,10 +6,10 @@ from typing import NamedTuple
 from collect_node.plugin import Erasable
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ProblemItem
-from node.problems import build_refusal, build_validation_error
+from node.base.problems import build_refusal, build_validation_error
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from node.spec.problems import escape_pointer
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 Rules = Mapping[str, RetentionRule | None]
 MAX_NAMED_TASKS = 5

@@ -11,21 +11,21 @@ from itertools import chain
 
 import msgspec
 
-from collect_node._plugin.exact_json import to_text
+from collect_node._data.exact_json import to_text
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Erasure, Source
 from collect_node.schema.tasks import DeletionReport
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, ExpireAuditEntries, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, ExpireAuditEntries, handles
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core import user_facts
 from node.core.change_view import is_cancelled
 from node.core.counts import find_submission_end
 from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, format_timestamp
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.retention.erasure import (
@@ -39,7 +39,7 @@ from node.services.retention.erasure import (
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from node.services.retention.support import ERASE_REMEDY, TaskSupport, explain_unerasable, list_unerasable_sinks
 from node.spec.diff_tasks import is_diff_task, parse_diff_task_name
-from plugins.traits import get_traits
+from plugins.catalog.traits import get_traits
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete

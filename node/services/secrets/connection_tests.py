@@ -13,9 +13,9 @@ from collect_node.grouping import group_pairs
 from collect_node.schema.connections import ConnectionAttempt, ConnectionInfo, ConnectionTest
 from collect_node.schema.tasks import Problem
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_problem, build_refusal
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
-from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.spec.connections import make_connection_key

@@ -26,10 +26,10 @@ from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, read_typed_body
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, CheckConnectionAddress, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, CheckConnectionAddress, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.core.scheduling.task import LiveTask
-from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester, ProbeConnection
 from node.services.secrets.distribution import SecretDistribution, SecretValue

@@ -28,13 +28,13 @@ from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
 from collect_node.schema.connections import ALL_NODES, ConnectionInfo
 from gossip.identity import NodeId
-from node.calls import Call, ChangeAuthor, RecordAuditEntry, RecordLostSecret, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, ChangeAuthor, RecordAuditEntry, RecordLostSecret, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.secrets import UNSHARED_FOLDER, is_valid_secret_name
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion
 from node.service import ServiceHost

@@ -4,9 +4,9 @@ import asyncio
 import contextlib
 import time
 
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_refusal
 from node.execution.host.plugin_calls import ReadRotation, StoreRotation
-from node.problems import Refused, build_refusal
 from node.security.roster import BadRoster
 from node.security.rotations import RotationFile, RotationRecord, list_rotation_files, pick_newest
 from node.security.shared_records import SharedRecords

@@ -18,8 +18,8 @@ from node.api.context import Caller, record_change
 from node.api.request import read_typed_body
 from node.api.route import delete, get, put
 from node.api.signature import From, Param
+from node.base.problems import Refused, build_not_found, build_parameter_error, build_refusal
 from node.execution.host.secrets import is_valid_secret_name
-from node.problems import Refused, build_not_found, build_parameter_error, build_refusal
 from node.runtime.calls import run_concurrently
 from node.security.secret_catalog import SecretCatalog
 from node.service import Service, ServiceHost

@@ -16,10 +16,10 @@ from node.api.request import IfMatch
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, CheckRetentionRules, handles
+from node.base.calls import Call, CheckRetentionRules, handles
+from node.base.logs import get_logger
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.host.plugin_calls import ReadPluginSetting
-from node.logs import get_logger
 from node.security.revisions import UNSET, Revision
 from node.service import Metric, Service, ServiceHost
 from node.services.settings.view import SettingsView

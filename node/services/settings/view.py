@@ -7,9 +7,9 @@ import msgspec
 
 from collect_node.schema.cluster import SettingChange, SettingRevision, SettingValue
 from gossip.identity import NodeId
+from node.base.problems import build_refusal
 from node.config.setting import Setting
 from node.core.task_view import format_timestamp
-from node.problems import build_refusal
 from node.security.revisions import UNSET, Revision
 from node.security.setting_history import MAX_HISTORY, SettingConflict
 from node.service import ServiceHost

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.problems import build_refusal
 from node.config.setting import PAUSED_TENANTS, Setting
 from node.core.scheduling.results import RunCounters
-from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.batches.progress import TaskBatchReads

@@ -21,7 +21,7 @@ from typing import Any
 
 from collect_node.platform.files import path_exists
 from collect_node.plurals import abbreviate_names
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.service import ServiceHost
 from node.spec.tenant_grants import DEFAULT, get_tenant_folder

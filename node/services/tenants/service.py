@@ -18,9 +18,9 @@ from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
-from node.clock import read_boottime, read_wall_ms
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS
-from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.tenants.deletion import TenantDeletions
 from node.services.tenants.usage import UsageTracker

@@ -12,9 +12,9 @@ import msgspec
 
 from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.logs import get_logger
 from node.config.setting import TENANT_EPOCHS
-from node.logs import get_logger
 from node.runtime.quotas import DAY
 from node.service import ServiceHost
 from node.spec.tenant_grants import DEFAULT, get_tenant_folder, parse_secret_owner, qualify_tenant

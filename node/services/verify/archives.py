@@ -14,11 +14,11 @@ from typing import TypedDict
 import msgspec
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused
 from node.core.machine import Core
-from node.logs import get_logger
-from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.runtime.driver import CoreDriver
 from node.runtime.handoff import decode_row, encode_row

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypedDict
 
-from node.calls import Call, handles
-from node.logs import get_logger
+from node.base.calls import Call, handles
+from node.base.logs import get_logger
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import DamagedEnvelope, DamagedRange
 from state import envelope

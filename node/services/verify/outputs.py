@@ -13,8 +13,8 @@ from collect_node._plugin.tree import OutsideRoot
 from collect_node.plugin import Permanent
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.scheduling.eligibility import explain_missing_roots
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
@@ -27,8 +27,8 @@ from node.spec.effective import decode_spec
 from node.spec.model import DEFAULT_ROOT
 from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
-from plugins.registry import Registry
-from plugins.traits import get_traits
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import get_traits
 from sharding.ids import TaskId
 from state import merge
 from state.facts import make_publish_key, split_shard_key

@@ -13,11 +13,11 @@ from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.response import ENCODER, NDJSON, respond_stream
 from node.api.route import post
-from node.calls import Call, R, VerifyMirror
+from node.base.calls import Call, R, VerifyMirror
+from node.base.problems import Refused
 from node.config.stores import MIRRORS
 from node.core.machine import Core
 from node.execution.host.roots import FolderRoots
-from node.problems import Refused
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.runtime.driver import CoreDriver
 from node.service import Service, ServiceHost
@@ -34,7 +34,7 @@ from node.services.verify.outputs import (
     ReadHeads,
     SlotInspector,
 )
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.slots import make_slot
 
 TIMEOUT = 60.0

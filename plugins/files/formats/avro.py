@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import IO, Any
 
-from collect_node._plugin.nesting import NestedTooDeeply
+from collect_node._data.nesting import NestedTooDeeply
 from collect_node._plugin.options import require_package
 from collect_node.plugin import CollectContext, CollectError, Permanent, Schema
 from plugins.files.formats.json_types import TypedJsonOptions

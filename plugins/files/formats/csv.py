@@ -22,12 +22,12 @@ from typing import IO, Annotated, Any, Literal, cast
 
 import msgspec
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.exact_json import FLOAT_DIGITS, to_text
+from collect_node._data.values import convert_value
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node._plugin.evolution import MAX_FIELDS
-from collect_node._plugin.exact_json import FLOAT_DIGITS, to_text
 from collect_node._plugin.options import InvalidOption, about
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,

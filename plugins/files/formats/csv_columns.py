@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv
 
-from collect_node._plugin.arrow import cast_column, replace_with_nulls
+from collect_node._data.arrow import cast_column, replace_with_nulls
 from collect_node.plugin import Type
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column

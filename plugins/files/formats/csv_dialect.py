@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Annotated, Literal
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.tables import check_type_names
 from plugins.files.reading.casts import get_domain

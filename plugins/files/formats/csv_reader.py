@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from collect_node._plugin import ordering, types
+from collect_node._data import ordering, types
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, parse_type
 from collect_node.plurals import format_count

@@ -21,11 +21,11 @@ from typing import IO, Annotated, Any
 
 from msgspec.structs import asdict, replace
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.values import to_json_value
 from collect_node._plugin.options import InvalidOption, require_package
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tree import is_pattern
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,

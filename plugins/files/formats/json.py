@@ -14,11 +14,11 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
+from collect_node._data.exact_json import from_json, has_long_numbers, parse_exact_number
+from collect_node._data.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
+from collect_node._data.ordering import get_column
 from collect_node._plugin.duplicate_keys import has_all_members, has_duplicate_keys
-from collect_node._plugin.exact_json import from_json, has_long_numbers, parse_exact_number
-from collect_node._plugin.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
 from collect_node._plugin.options import about
-from collect_node._plugin.ordering import get_column
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Record, Rejected
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader

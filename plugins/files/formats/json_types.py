@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Annotated, Any
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.tables import check_type_names
 from collect_node.plugin import CollectContext, Record, Rejected, Schema, about
 from plugins.files.reading.casts import Cast, build_declared_cast, declare_fields, get_domain

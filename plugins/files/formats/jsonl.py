@@ -13,10 +13,10 @@ from typing import IO, Annotated, cast
 
 import msgspec
 
+from collect_node._data.exact_json import has_long_numbers, parse_exact_number
+from collect_node._data.nesting import check_json_depth, may_have_deep_line
 from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node._plugin.duplicate_keys import has_all_members, has_lost_member
-from collect_node._plugin.exact_json import has_long_numbers, parse_exact_number
-from collect_node._plugin.nesting import check_json_depth, may_have_deep_line
 from collect_node._plugin.options import about
 from collect_node.plugin import Batch, Erasure, Record, RecordError
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader

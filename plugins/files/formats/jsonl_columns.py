@@ -14,11 +14,11 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import types
-from collect_node._plugin.arrow import to_arrow_type
+from collect_node._data import types
+from collect_node._data.arrow import to_arrow_type
+from collect_node._data.exact_json import from_json, has_long_numbers
+from collect_node._data.nesting import check_json_depth
 from collect_node._plugin.duplicate_keys import has_escaped_colon
-from collect_node._plugin.exact_json import from_json, has_long_numbers
-from collect_node._plugin.nesting import check_json_depth
 from collect_node.plugin import Field
 from plugins.files.reading.casts import Cast
 from plugins.files.reading.columns import build_column

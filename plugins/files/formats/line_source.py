@@ -5,7 +5,7 @@ import io
 from abc import ABC, abstractmethod
 from typing import Any
 
-from collect_node._plugin.ordering import get_column
+from collect_node._data.ordering import get_column
 from collect_node.plugin import Record, Rejected
 from plugins.files.reading.encoding_check import EncodingCheck
 from plugins.files.reading.lines import (

@@ -16,9 +16,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.values import convert_value
 from collect_node._plugin.evolution import SPELLED_KINDS
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import Field, Permanent, Schema, Type
 from plugins.shared.tables.spelling import PARSED_KINDS
 

@@ -13,7 +13,7 @@ from typing import IO, TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node._plugin.data import OutputFiles
 from collect_node._plugin.evolution import SchemaEvolution
@@ -163,7 +163,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         import pyarrow as pa
         import pyarrow.parquet as pq
 
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         target = remove_work_folders(self.options.path)
         if self._newest_columns or target == self.options.path:
@@ -189,7 +189,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         )
 
     def _update_columns(self) -> None:
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
 
         if self._described is None:  # a column that `types` names exists even if no record has it
             known = self._evolution.schema.index_fields()
@@ -338,7 +338,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         )
 
     def _read_schema(self, file: IO[bytes]) -> Schema:
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
         from plugins.files.formats.parquet_tables import open_part
         from plugins.files.formats.parquet_texts import restore_schema
 
@@ -376,7 +376,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         return matched
 
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
         from plugins.files.formats.parquet_texts import restore_rows, spell_widened_columns
 

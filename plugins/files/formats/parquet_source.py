@@ -84,7 +84,7 @@ class ParquetReader(SegmentReader):
     def _open_file(self, stream: "pa.PythonFile") -> None:
         import pyarrow.parquet as pq
 
-        from collect_node._plugin.arrow_values import check_unique_names
+        from collect_node._data.arrow_values import check_unique_names
         from plugins.files.formats.parquet_tables import READ_BUFFER_BYTES
 
         open_file = functools.partial(
@@ -104,7 +104,7 @@ class ParquetReader(SegmentReader):
     # ---- the schema
 
     def prepare_output(self, context: CollectContext) -> None:
-        from collect_node._plugin import arrow
+        from collect_node._data import arrow
         from plugins.files.formats.parquet_texts import restore_schema
 
         super().prepare_output(context)
@@ -122,7 +122,7 @@ class ParquetReader(SegmentReader):
 
     def _needs_nanoseconds(self, name: str) -> bool:
         """Check whether an INT96 column has nanoseconds in this segment. Microseconds reach more years."""
-        from collect_node._plugin.arrow_values import fits_nanoseconds, has_nanoseconds
+        from collect_node._data.arrow_values import fits_nanoseconds, has_nanoseconds
 
         groups = [number for number, _ in self._list_groups(self.position, self._end)]
         rough, fine = (
@@ -219,7 +219,7 @@ class ParquetReader(SegmentReader):
         """Return the rows in the Arrow types of `schema`, or None if a value needs a closer look."""
         import pyarrow as pa
 
-        from collect_node._plugin.arrow_values import fits_nanoseconds, format_intervals, has_infinite_times
+        from collect_node._data.arrow_values import fits_nanoseconds, format_intervals, has_infinite_times
 
         columns = dict(zip(self._names, batch.columns, strict=False))
         if not all(fits_nanoseconds(columns[name]) for name in self._int96):
@@ -233,7 +233,7 @@ class ParquetReader(SegmentReader):
         return None
 
     def _convert_to_records(self, batch: "pa.RecordBatch") -> list[Record]:
-        from collect_node._plugin.arrow_values import ColumnConverter, format_intervals
+        from collect_node._data.arrow_values import ColumnConverter, format_intervals
 
         wrapped = dict(zip(self._int96, batch.columns[len(self._names) :], strict=True))
         columns = []

@@ -11,11 +11,11 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.arrow_values import INFINITE_TIMES
+from collect_node._data import arrow, types
+from collect_node._data.arrow_values import INFINITE_TIMES
+from collect_node._data.values import build_converter
 from collect_node._plugin.copies import BATCH_BYTES, BATCH_RECORDS, RowSelection
 from collect_node._plugin.evolution import SchemaEvolution
-from collect_node._plugin.values import build_converter
 from collect_node.plugin import Batch, Columns, Erasure, Field, Record, RecordError, RecordsRefused, Schema, Type
 from plugins.files.formats import parquet_columns
 from plugins.files.formats.parquet_columns import build_conflict_error

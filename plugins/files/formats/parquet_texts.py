@@ -13,9 +13,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.arrow_values import fits_nanoseconds, has_infinite_times
-from collect_node._plugin.values import build_converter, convert_value
+from collect_node._data import arrow, types
+from collect_node._data.arrow_values import fits_nanoseconds, has_infinite_times
+from collect_node._data.values import build_converter, convert_value
 from collect_node.plugin import Batch, Columns, Field, Permanent, Schema, Type
 from plugins.files.formats.parquet_columns import choose_portable_type
 from plugins.shared.tables.spelling import spell_value

@@ -7,7 +7,7 @@ from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from collect_node._plugin.ordering import get_column
+from collect_node._data.ordering import get_column
 from collect_node.plugin import Record
 from plugins.files.formats.json_types import TypedJsonReader
 from plugins.files.reading.shards import Segment

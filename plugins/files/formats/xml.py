@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, Any
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.options import require_package
 from collect_node.plugin import CollectRequest, Field, Permanent, Record, about
 from plugins.files.formats.json_types import TypedJsonOptions

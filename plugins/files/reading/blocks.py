@@ -9,7 +9,7 @@ import sys
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node.plugin import Record
 from plugins.files.reading.source import ReadResult, SegmentReader
 

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, Literal, NamedTuple
 
-from collect_node._plugin import ordering, types
+from collect_node._data import ordering, types
+from collect_node._data.exact_json import FLOAT_DIGITS, OutOfRange, to_text
+from collect_node._data.values import BOOLEAN_WORDS, WouldBeRounded, build_converter, to_json_value
 from collect_node._plugin.duplicate_keys import DuplicateKey, parse_unique_json
-from collect_node._plugin.exact_json import FLOAT_DIGITS, OutOfRange, to_text
-from collect_node._plugin.values import BOOLEAN_WORDS, WouldBeRounded, build_converter, to_json_value
 from collect_node.plugin import Field, parse_type
 from plugins.shared.records import formats
 

@@ -10,9 +10,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import ordering
-from collect_node._plugin.arrow import build_array, list_json_values, require_arrow_value
-from collect_node._plugin.values import build_converter
+from collect_node._data import ordering
+from collect_node._data.arrow import build_array, list_json_values, require_arrow_value
+from collect_node._data.values import build_converter
 from collect_node.plugin import Columns, Dropped, Type
 from plugins.files.writing.partitions import report_unused_value
 from plugins.shared.reading.selection import RecordFilter

@@ -7,11 +7,11 @@ type. Anything that may be a code, such as 01067, +49 30 or a number with 16 dig
 import re
 from collections.abc import Callable, Collection, Iterable
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import FLOAT_DIGITS
-from collect_node._plugin.text_times import infer_time_type
-from collect_node._plugin.times import EXACT_TIME
-from collect_node._plugin.values import build_converter
+from collect_node._data import types
+from collect_node._data.exact_json import FLOAT_DIGITS
+from collect_node._data.text_times import infer_time_type
+from collect_node._data.times import EXACT_TIME
+from collect_node._data.values import build_converter
 from collect_node.plugin import Type
 
 NULL_TEXTS = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")

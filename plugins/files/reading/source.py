@@ -28,13 +28,13 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import msgspec
 
-from collect_node._plugin import ordering, types
+from collect_node._data import ordering, types
+from collect_node._data.values import infer_type
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.evolution import MAX_FIELDS
 from collect_node._plugin.faults import UNFINISHED_LINE
 from collect_node._plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node._plugin.tree import escape_name, is_pattern
-from collect_node._plugin.values import infer_type
 from collect_node.plugin import (
     Batch,
     CollectContext,

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 
 from collect_node.plugin import RunSummary, SinkHistory
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import CommitRecord, FolderOwner, read_folder_owner, to_file_name
 from plugins.files.writing.group_rows import CreateEncoder, GroupRows

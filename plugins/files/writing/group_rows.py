@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from collect_node._plugin.context import replace_internal
 from collect_node.grouping import group_by
 from collect_node.plugin import Batch, Columns, Permanent, PluginContext, RecordError, RecordsRefused, SinkContext
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.files.writing.commits import PartFile
 from plugins.shared.records.json_batches import to_json_batch
 

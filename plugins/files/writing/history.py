@@ -27,7 +27,7 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.base import OptionsT
 from collect_node._plugin.changes import PREVIOUS_KEY, TABLE, UNCHANGED
 from collect_node._plugin.data import SinkContent, is_reload_record

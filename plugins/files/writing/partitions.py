@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
 
-from collect_node._plugin import ordering
-from collect_node._plugin.exact_json import to_text
+from collect_node._data import ordering
+from collect_node._data.exact_json import to_text
 from collect_node._plugin.options import InvalidOption
 from collect_node._plugin.tree import escape_name
 from collect_node.grouping import group_by

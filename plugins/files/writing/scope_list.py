@@ -11,7 +11,7 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.grouping import group_by
-from plugins.capabilities import SCOPE_DIGESTS, ScopePart
+from plugins.catalog.capabilities import SCOPE_DIGESTS, ScopePart
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER
 from plugins.files.writing.log import PAGES_FOLDER, read_log

@@ -61,7 +61,7 @@ from collect_node.plugin import (
     SinkHistory,
     WritesFiles,
 )
-from plugins.capabilities import CommitsGroups, DiscardsRuns, KeepsScopes, RunCommit, ScopePart
+from plugins.catalog.capabilities import CommitsGroups, DiscardsRuns, KeepsScopes, RunCommit, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs

@@ -13,8 +13,8 @@ import msgspec
 import pyarrow as pa
 from msgspec.msgpack import Ext
 
-from collect_node._plugin.arrow import serialize_table
-from collect_node._plugin.nesting import MAX_MESSAGE_DEPTH, check_packed_depth, check_value_depth
+from collect_node._data.arrow import serialize_table
+from collect_node._data.nesting import MAX_MESSAGE_DEPTH, check_packed_depth, check_value_depth
 from collect_node._plugin.packing import FIRST_FREE_CODE, ValueCodec
 from collect_node.plugin import Batch, Columns, Permanent, Record, RecordError
 from plugins.shared.encoding.encoded import EncodedBatch

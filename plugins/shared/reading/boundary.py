@@ -25,9 +25,9 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.values import to_json_value
 from collect_node._plugin.remedies import Rerun
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Permanent, Position, Since
 from collect_node.plurals import format_count
 from plugins.shared.reading.future import has_zone

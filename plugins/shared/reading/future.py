@@ -12,7 +12,7 @@ source distinguishes the highest value from the *present* one: the highest value
 import re
 from typing import Any, NamedTuple
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Since
 
 MAX_UTC_OFFSET = 14 * 3600

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.faults import BELOW_CURSOR, OUTSIDE_RANGE, Fault
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Record
 from plugins.shared.options.decoding import find_nearest_name

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from collect_node._plugin.exact_json import to_json
+from collect_node._data.exact_json import to_json
 from collect_node.plugin import CollectContext
 
 

@@ -9,9 +9,9 @@ import uuid
 from decimal import Decimal
 from typing import IO, Any, cast
 
-from collect_node._plugin import times, types
-from collect_node._plugin.nesting import check_value_depth
-from collect_node._plugin.values import to_json_value
+from collect_node._data import times, types
+from collect_node._data.nesting import check_value_depth
+from collect_node._data.values import to_json_value
 from collect_node.plugin import Field, Record, Type
 
 _PRIMITIVES = {

@@ -1,6 +1,6 @@
 """Parses dates and numbers that are not in the standard form, such as 31.01.2024, 31/Jan/2024:10:00:00 or 1.234,5.
 
-`collect_node._plugin.ordering` compares RFC 3339 timestamps and plain numbers. A *layout* parses other formats into the
+`collect_node._data.ordering` compares RFC 3339 timestamps and plain numbers. A *layout* parses other formats into the
 same sort keys. A task names it in an option, or `detect_layout` infers it from a sample. A sample that fits two layouts
 is refused, because 01/02/2024 may be a day in January or in February.
 """
@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date
 from typing import Any, NamedTuple
 
+from collect_node._data.ordering import INSTANT, NUMBER, STRING, SortKey, get_domain, is_null_marker, to_sort_key
+from collect_node._data.times import EPOCH_DAY
 from collect_node._plugin.options import InvalidOption
-from collect_node._plugin.ordering import INSTANT, NUMBER, STRING, SortKey, get_domain, is_null_marker, to_sort_key
-from collect_node._plugin.times import EPOCH_DAY
 
 COMMA = "1.234,5"
 POINT = "1,234.5"

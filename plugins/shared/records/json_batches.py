@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._data.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
+from collect_node._data.values import JSON_CLASSES, count_special_numbers, to_json_value
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
-from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES, NESTED_KINDS
-from collect_node._plugin.values import JSON_CLASSES, count_special_numbers, to_json_value
 from collect_node.plugin import Batch, Columns, Record, Type
 
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}

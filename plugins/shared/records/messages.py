@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from collect_node._data.exact_json import has_long_numbers, parse_exact_number
+from collect_node._data.nesting import check_json_depth
 from collect_node._plugin.duplicate_keys import DuplicateKey, has_lost_member
-from collect_node._plugin.exact_json import has_long_numbers, parse_exact_number
-from collect_node._plugin.nesting import check_json_depth
 from collect_node._plugin.options import about
 from collect_node.plugin import Record, RecordError, Rejected
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator
 from decimal import Decimal
 
-from collect_node._plugin.exact_json import parse_exact_number
+from collect_node._data.exact_json import parse_exact_number
 
 _MAX_POWER = sys.float_info.max_10_exp
 _POWERS = [float(f"1e{exponent}") for exponent in range(_MAX_POWER + 1)]

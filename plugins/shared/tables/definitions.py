@@ -11,8 +11,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import types
-from collect_node._plugin.types import Field, Type
+from collect_node._data import types
+from collect_node._data.types import Field, Type
 from collect_node.grouping import group_by
 from collect_node.plurals import abbreviate_names as abbreviate_names  # noqa: PLC0414 -- for the report of a copy
 

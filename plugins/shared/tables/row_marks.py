@@ -17,9 +17,9 @@ from typing import Any, Literal
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.values import to_json_value
 from collect_node._plugin.data import EncodedRows
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import Batch, Columns, Record, SinkContext
 from plugins.shared.reading.future import is_ahead
 

@@ -21,10 +21,10 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
-from collect_node._plugin import types
-from collect_node._plugin.text_times import has_zone
-from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import EXACT_CONTEXT, ZERO_DATE, convert_value
+from collect_node._data import types
+from collect_node._data.text_times import has_zone
+from collect_node._data.types import Field, Type
+from collect_node._data.values import EXACT_CONTEXT, ZERO_DATE, convert_value
 
 PARSED_KINDS = frozenset({"date", "uuid", *types.TIMED_KINDS})
 """The kinds that sources write as text, and that have several spellings for one value."""

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from collect_node._data.exact_json import to_json
 from collect_node._plugin.data import EncodedRows
-from collect_node._plugin.exact_json import to_json
 from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
 from plugins.shared.tables.row_marks import (
     find_newest_indexes,

@@ -6,12 +6,12 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Sequence
 from typing import Annotated, Any, TypeVar
 
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE_FIELDS, SEQUENCE, TABLE
 from collect_node._plugin.context import replace_internal
 from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.faults import NO_PRIMARY_KEY, Fault
 from collect_node._plugin.options import Idle, InvalidOption, about
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -24,7 +24,7 @@ from collect_node.plugin import (
     Schema,
     Stream,
 )
-from plugins.capabilities import HasTimeZone, OmitsTables, ReadsDefinitions
+from plugins.catalog.capabilities import HasTimeZone, OmitsTables, ReadsDefinitions
 from plugins.changes.loads import MAX_READERS
 from plugins.changes.log import TablePage
 from plugins.changes.source import ChangeSource

@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan
 from plugins.shared.reading import boundary, future
 from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, KeyList

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import ordering
-from collect_node._plugin.times import DAY
+from collect_node._data import ordering
+from collect_node._data.times import DAY
 from plugins.sql.database import Database, OpenTransaction
 
 POLL_DELAYS = (0.02, 0.03, 0.05, 0.1, 0.3, 0.5)

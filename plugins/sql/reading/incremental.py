@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since
 from plugins.shared.reading.boundary import BoundaryState
 from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue

@@ -4,9 +4,9 @@ Only the first run that sees the column searches, and it gives up in a large tab
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import CollectRequest, Since
-from plugins.capabilities import COLUMNS_KEY
+from plugins.catalog.capabilities import COLUMNS_KEY
 from plugins.sql.database import ALIAS, Column, Database
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import build_comparison, is_natively_ordered

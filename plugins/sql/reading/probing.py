@@ -13,10 +13,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
-from collect_node._plugin.exact_json import from_json
-from collect_node._plugin.types import Field, Type
-from collect_node._plugin.values import convert_value, infer_type
+from collect_node._data import types
+from collect_node._data.exact_json import from_json
+from collect_node._data.types import Field, Type
+from collect_node._data.values import convert_value, infer_type
 from collect_node.plugin import Permanent, Schema
 from plugins.sql.database import Column, Database, SqlCondition, join_or
 from plugins.sql.reading.relation import Relation

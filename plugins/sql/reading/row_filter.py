@@ -1,7 +1,7 @@
 """Decides which rows a range or a cursor selects.
 
 Fields that hold numbers or times are compared by the database, which can use an index. All others are compared row by
-row with `collect_node._plugin.ordering`: text, and the columns of SQLite, whose values each have their own type.
+row with `collect_node._data.ordering`: text, and the columns of SQLite, whose values each have their own type.
 
 Null cursors. A cursor value is unusable if it is NULL, a time in the future, a zero date, or of another type than the
 cursor. A cursor cannot tell whether such a row is new. If every sink deduplicates records by a key, each run collects
@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected
 from plugins.shared.reading.boundary import KeyGroup
 from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_or
@@ -29,7 +29,7 @@ FIRST_SHARD = "0000"
 
 
 def is_natively_ordered(column: Column) -> bool:
-    """Check whether the database orders the column as `collect_node._plugin.ordering` does."""
+    """Check whether the database orders the column as `collect_node._data.ordering` does."""
     return _get_ordering_domain(column) is not None
 
 

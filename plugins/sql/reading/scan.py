@@ -25,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin.values import to_json_value
+from collect_node._data.values import to_json_value
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, Position, Record, Rejected
 from plugins.shared.concurrency import cancel_and_wait

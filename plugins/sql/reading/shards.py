@@ -21,7 +21,7 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.shared.reading.selection import slice_range

@@ -18,9 +18,9 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Retryable, ShardPlan
-from plugins.capabilities import SmallStream
+from plugins.catalog.capabilities import SmallStream
 from plugins.shared.reading.boundary import find_future_limit
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotLost, assign_snapshot, wants_snapshot

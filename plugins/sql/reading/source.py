@@ -22,7 +22,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.copies import ALL_ROWS, RowSelection
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.remedies import Phrase, SetOption
@@ -39,7 +39,7 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.capabilities import (
+from plugins.catalog.capabilities import (
     HandlesFutureTimes,
     HasTimeZone,
     IdentifiesServer,

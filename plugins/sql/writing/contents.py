@@ -6,7 +6,7 @@ from typing import NamedTuple
 from collect_node._plugin.data import MAX_VERIFIED_ROWS, SinkContent
 from collect_node.platform.files import path_exists
 from collect_node.plugin import PluginContext
-from plugins.capabilities import InspectedTable
+from plugins.catalog.capabilities import InspectedTable
 from plugins.sql.connection import connect_sink_reader
 from plugins.sql.database import Column, Database, TableSchema
 from plugins.sql.state_place import locate_state

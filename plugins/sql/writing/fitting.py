@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.text_times import has_zone
+from collect_node._data.values import to_json_value
 from collect_node._plugin.context import replace_internal
 from collect_node._plugin.data import EncodedRows, list_batch_fields
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node._plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
 from collect_node._plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
-from collect_node._plugin.text_times import has_zone
-from collect_node._plugin.values import to_json_value
 from collect_node.plugin import (
     Batch,
     CollectError,

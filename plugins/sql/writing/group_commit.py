@@ -51,7 +51,7 @@ from collect_node.plugin import (
     RecordsRefused,
     Retryable,
 )
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,
     RowMark,

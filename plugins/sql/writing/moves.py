@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
+from collect_node._data.types import INTEGER_RANGES
 from collect_node._plugin.tables import explain_lost_values
-from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import Permanent
 from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, TableSchema, join_and
 from plugins.sql.writing.constraints import Deletion, check_foreign_key, delete_together, find_blocking_key

@@ -8,7 +8,7 @@ import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from collect_node._plugin.values import convert_value
+from collect_node._data.values import convert_value
 from plugins.shared.tables.row_marks import (
     PUBLISHED_MARKS,
     RowMark,

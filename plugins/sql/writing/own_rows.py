@@ -1,4 +1,4 @@
-"""Deletes the rows of a task whose keys its source no longer has; see `plugins.capabilities.DeletesByKey`.
+"""Deletes the rows of a task whose keys its source no longer has; see `plugins.catalog.capabilities.DeletesByKey`.
 
 A row is the task's own if the key table of `writer` has its key, and no other task has marked that as overwritten.
 """
@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Sequence
 from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import Batch, Permanent, Schema, SinkContext
-from plugins.capabilities import KeptRows, RowKeys
+from plugins.catalog.capabilities import KeptRows, RowKeys
 from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, Column, SqlCondition, join_and
 from plugins.sql.writing.constraints import delete_rows
 from plugins.sql.writing.newest_rows import track_marked_rows

@@ -11,10 +11,10 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import ClassVar
 
+from collect_node._data.types import INTEGER_RANGES
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node._plugin.time_zones import UTC
-from collect_node._plugin.types import INTEGER_RANGES
 from collect_node.plugin import Field, Permanent, SinkHistory
 from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema

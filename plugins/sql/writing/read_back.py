@@ -13,7 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node._plugin.copies import (
     BATCH_BYTES,

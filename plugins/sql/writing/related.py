@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, PluginContext, RunSummary
-from plugins.capabilities import References
+from plugins.catalog.capabilities import References
 from plugins.sql.database import Database, split_tables
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.moves import RowMover, TableMove

@@ -15,8 +15,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from collect_node._plugin.time_zones import UTC, UTC_ZONES
-from collect_node._plugin.types import FLOAT_KINDS, INT64, TEXT, widen_type
 from collect_node.plugin import CollectError, Field, Permanent, PluginContext, Retryable, SinkHistory
 from plugins.shared.tables.names import ALL_SCHEMAS, split_name
 from plugins.shared.tables.scopes import build_missing_column_error

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent
-from plugins.capabilities import ScopePart
+from plugins.catalog.capabilities import ScopePart
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.state_place import StatePlace
 from plugins.sql.writing.constraints import Deletion, delete_together

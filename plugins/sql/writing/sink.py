@@ -18,6 +18,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from collect_node._data.types import TYPE_WORDS, parse_type
 from collect_node._plugin.bookmarks import occurs_in_bookmarks
 from collect_node._plugin.changes import Alteration
 from collect_node._plugin.context import TARGET
@@ -39,7 +40,6 @@ from collect_node._plugin.tables import (
     choose_on_delete,
     find_ignored_deletes,
 )
-from collect_node._plugin.types import TYPE_WORDS, parse_type
 from collect_node.platform.files import path_exists
 from collect_node.plugin import (
     Batch,
@@ -61,7 +61,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
-from plugins.capabilities import (
+from plugins.catalog.capabilities import (
     AcceptsEncodedRows,
     AltersMirrors,
     CommitsGroups,

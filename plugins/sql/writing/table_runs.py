@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.changes import CHANGE
 from collect_node._plugin.data import list_batch_fields
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Field, RecordError, Schema
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.sql.writing.writer import TableWrite, find_last_rows, list_row_keys
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.evolution import SPELLED_KINDS
 from collect_node._plugin.notices import SCHEMA_CHANGE, Notice

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import date, timedelta
 from typing import Any
 
-from collect_node._plugin.types import FLOAT_KINDS, INTEGER_RANGES
+from collect_node._data.types import FLOAT_KINDS, INTEGER_RANGES
 from collect_node.plugin import Permanent
 from plugins.sql.database import Column, SqlCondition
 from plugins.sql.writing.moves import round_up_all, select_unique_columns

@@ -16,9 +16,9 @@ import secrets
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from collect_node._plugin import types
+from collect_node._data import types
+from collect_node._data.values import convert_value
 from collect_node._plugin.time_zones import TableZones
-from collect_node._plugin.values import convert_value
 from collect_node.plugin import CollectError, Field, Type
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.spelling import PARSED_KINDS, describe_spelling, spell_value

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import NULL, TEXT, Type
+from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.data import EncodedRows, list_batch_fields
-from collect_node._plugin.exact_json import to_json
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.tables import DELETED_AT, OnDelete, build_taken_error, explain_kept_rows
-from collect_node._plugin.types import NULL, TEXT, Type
-from collect_node._plugin.values import to_json_value
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import (
     Batch,
@@ -549,7 +549,7 @@ class ShardWriter(SinkPart):
 
     def _complete_table(self, table: "pa.Table", fields: Mapping[str, Column]) -> "pa.Table | None":
         """Return the Arrow columns for these fields, or None if the database does not take them as they are."""
-        from collect_node._plugin.arrow import build_array
+        from collect_node._data.arrow import build_array
 
         for field in fields.keys() - table.column_names:
             table = table.append_column(field, build_array([None] * len(table), fields[field].value_type))

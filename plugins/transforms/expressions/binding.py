@@ -16,7 +16,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from collect_node._plugin import arrow, types
+from collect_node._data import arrow, types
 from collect_node.plugin import Type
 from plugins.transforms.expressions.engine import describe_error, quote_text
 from plugins.transforms.expressions.inputs import INTERVAL, MAX_DIGITS

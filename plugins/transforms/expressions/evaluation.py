@@ -17,9 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from cachetools import FIFOCache, cached
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.times import format_interval
-from collect_node._plugin.values import convert_value, infer_type, to_json_value
+from collect_node._data import arrow, types
+from collect_node._data.times import format_interval
+from collect_node._data.values import convert_value, infer_type, to_json_value
 from collect_node.grouping import group_by
 from collect_node.plugin import Field, JsonText, Permanent, Type
 from plugins.transforms.expressions import engine

@@ -18,21 +18,21 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from collect_node._plugin import arrow, types
-from collect_node._plugin.duplicate_keys import (
-    count_arrow_duplicate_keys,
-    count_duplicate_keys,
-    has_inner_duplicate_keys,
-    iter_json_texts,
-    may_hold_json_text,
-)
-from collect_node._plugin.values import (
+from collect_node._data import arrow, types
+from collect_node._data.values import (
     ZERO_DATE,
     build_converter,
     convert_value,
     has_python_form,
     infer_type,
     to_json_value,
+)
+from collect_node._plugin.duplicate_keys import (
+    count_arrow_duplicate_keys,
+    count_duplicate_keys,
+    has_inner_duplicate_keys,
+    iter_json_texts,
+    may_hold_json_text,
 )
 from collect_node.plugin import Field, JsonText, Record, Type
 from plugins.files.reading.inference import infer_text_type

@@ -8,7 +8,7 @@ from typing import Any
 import pyarrow as pa
 from msgspec.structs import replace
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node._plugin.duplicate_keys import AMBIGUOUS_KEY
 from collect_node.plugin import Field, Permanent, Record, Schema
 from plugins.transforms.expressions.evaluation import Evaluator, Results

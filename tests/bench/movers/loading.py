@@ -24,7 +24,7 @@ import pyarrow as pa
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table import StaticTable
 
-from collect_node._plugin.arrow import from_arrow_schema
+from collect_node._data.arrow import from_arrow_schema
 from collect_node.plugin import Batch, Checkpoint, Columns, RunSummary, Sink, SinkContext
 from collect_node.plugin.testing import FIRST_RUN, TASK_ID, FolderRoots, make_context
 from plugins.clickhouse.columns import format_column

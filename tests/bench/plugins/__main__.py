@@ -18,7 +18,7 @@ from typing import Any
 
 import uvloop
 
-from node.tuning import tune_interpreter
+from node.base.tuning import tune_interpreter
 from tests.bench.plugins.cases import SYSTEMS, Case, make_flights
 from tests.bench.plugins.worker import InProcessWorker, PreloadedSource
 

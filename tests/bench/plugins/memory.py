@@ -12,7 +12,7 @@ from pathlib import Path
 
 import uvloop
 
-from node.tuning import tune_interpreter
+from node.base.tuning import tune_interpreter
 from tests.bench.plugins.cases import make_flights
 from tests.bench.plugins.worker import InProcessWorker, PreloadedSource
 

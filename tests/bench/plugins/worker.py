@@ -22,9 +22,9 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
 from plugins.bench import DiscardSink
+from plugins.catalog.registry import Registry
 from plugins.files.reading.source import BATCH_RECORDS
 from plugins.http.session import SessionPool
-from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 
 

@@ -3,7 +3,7 @@
 import asyncio
 import time
 
-from node import tuning
+from node.base import tuning
 
 EVERY = 0.005
 LONG = 0.02

@@ -24,7 +24,7 @@ __all__ = ["node"]
 _CLASSES = [
     value
     for name, module in sorted(sys.modules.items())
-    if name.startswith(("node.services.", "node.sites."))
+    if name.startswith(("node.services.", "node.features.sites."))
     for value in vars(module).values()
     if isinstance(value, type) and value.__module__ == name
 ]

@@ -18,8 +18,8 @@ from typing import Any
 from node.api.request import check_parameters, read_typed_body
 from node.api.route import Route
 from node.api.signature import RequestSignature
-from node.calls import Call, CallHandler
-from node.problems import Refused
+from node.base.calls import Call, CallHandler
+from node.base.problems import Refused
 from node.runtime.calls import Rpc
 from node.service import Service, ServiceHost
 

@@ -13,7 +13,7 @@ from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken, TokenFileError, read_token
 from node.api.sessions import SessionClients
-from node.problems import Refused
+from node.base.problems import Refused
 from node.runtime.calls import Rpc
 from node.security.access_tokens import AccessTokens
 from node.security.keys import generate_cluster_key

@@ -10,9 +10,9 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError, Unconfirmed
 from collect_node.schema.cluster import MatchCount
-from node.app import NodeApp
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.core import user_facts
+from node.startup.app import NodeApp
 from sharding.ids import parse_task_id
 from tests.node.running import RunningNode, get_join_token, make_local_config, wait_for_task, wait_until_ready
 from tests.support.waiting import wait_until

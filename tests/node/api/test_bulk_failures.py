@@ -12,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import Encoder
 
 from collect_node import AsyncClient
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from sharding.ids import TaskId, parse_task_id
 from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready

@@ -12,7 +12,7 @@ from yarl import URL
 
 from node.api import connections
 from node.api.connections import FREE_BODY_BYTES, ConnectionLimits
-from node.problems import Refused
+from node.base.problems import Refused
 from node.services.tasks.create import bulk_routes
 from tests.node.api.conftest import serve_routes
 from tests.node.running import RunningNode

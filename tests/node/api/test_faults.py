@@ -16,7 +16,7 @@ from collect_node._plugin.remedies import Rerun
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
 from collect_node.schema.copy import CopyFailure, CopyResult
-from node.sites.uplink.reports import redact_error
+from node.features.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
 from sharding.ownership import NO_TOKEN
 from state.facts import EndedShard, RunFact, ShardProgress, StreamPlan

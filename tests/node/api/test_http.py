@@ -17,9 +17,9 @@ from collect_node.schema.sites import DELIVERY_PATH, SYNC_PATH
 from collect_node.schema.tasks import Problem, Task
 from node.api.openapi import build_openapi
 from node.api.response import respond_stream
+from node.base.data_directory import DataDirectory
+from node.base.problems import build_refusal
 from node.config.config import ConfigError, load_config
-from node.files import DataDirectory
-from node.problems import build_refusal
 from tests.node.api.conftest import ROUTES, make_route, serve_routes
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until

@@ -10,7 +10,7 @@ from yarl import URL
 from collect_node import AsyncClient
 from node.api import sessions
 from node.api.sessions import HEADER
-from node.clock import read_boottime
+from node.base.clock import read_boottime
 from tests.node.running import RunningNode
 from tests.support.api_sessions import PATH, fetch_status, sign_in
 

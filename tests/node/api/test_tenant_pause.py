@@ -8,7 +8,7 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import MatchCount
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
 
 QUICK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}

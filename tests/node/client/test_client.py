@@ -16,7 +16,7 @@ from collect_node import AsyncClient, InvalidInput, ProblemError, Unreachable
 from collect_node.client import connection
 from gossip.member import Member
 from node.api.server import HttpServer
-from node.problems import Refused, build_refusal
+from node.base.problems import Refused, build_refusal
 from node.service import Service, ServiceHost
 from node.services.catalog import SERVICES
 from sharding.ids import parse_task_id

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from collect_node import CopyFailed, InvalidInput, NotInstalled, copy
-from node.cli.copy.command import copy_data
+from node.commands.cli.copy.command import copy_data
 from tests.support.waiting import NEVER, block_until
 
 pytestmark = pytest.mark.slow

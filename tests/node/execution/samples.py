@@ -34,8 +34,8 @@ from collect_node.plugin import (
     Source,
     Transform,
 )
+from plugins.catalog.registry import Registry
 from plugins.http.source import HttpSource
-from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 
 

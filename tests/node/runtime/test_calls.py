@@ -7,10 +7,10 @@ import pytest
 
 from collect_node.schema.cluster import Lock
 from gossip.identity import NodeId
-from node.calls import Call, find_handlers, handles
+from node.base.calls import Call, find_handlers, handles
+from node.base.problems import Refused, build_refusal
 from node.core.protocol import messages
 from node.core.protocol.messages import RpcResponse
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from tests.node.wire import FakeRpcNetwork
 from tests.support.waiting import HANG_TIMEOUT

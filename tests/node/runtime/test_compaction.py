@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from gossip.member import MemberState
-from node.problems import Refused
+from node.base.problems import Refused
 from node.runtime.compaction import PARTITION_RETENTION, CompactionPolicy, Compactor
 from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.runtime.alone import LoneNode

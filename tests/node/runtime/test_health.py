@@ -11,10 +11,10 @@ from structlog.testing import capture_logs
 from gossip.effects import Conflict
 from gossip.identity import Boot, NodeId
 from gossip.member import MemberState, Meta
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.data_directory import FORMAT_PROTOCOL, OLDEST_FORMAT
+from node.base.problems import Refused
 from node.core.protocol.leases import ElectorateState
-from node.files import FORMAT_PROTOCOL, OLDEST_FORMAT
-from node.problems import Refused
 from node.runtime.health import (
     RECOVERY_DELAY,
     FitnessTracker,

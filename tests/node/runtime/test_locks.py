@@ -8,14 +8,14 @@ import pytest
 
 from collect_node.plugin import Retryable
 from gossip.identity import NodeId
-from node.calls import Ask, find_handlers
-from node.clock import read_boottime
+from node.base.calls import Ask, find_handlers
+from node.base.clock import read_boottime
+from node.base.problems import Refused
 from node.core.protocol.jobs import JobReport
 from node.execution.host.plugin_context import TaskLocks
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner
-from node.problems import Refused
 from node.runtime.locks import Locks
 from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job

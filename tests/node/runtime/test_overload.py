@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from gossip.identity import NodeId
 from gossip.member import Meta
+from node.base.problems import Refused
 from node.mesh.membership.timer import LoopHeartbeat
-from node.problems import Refused
 from node.runtime import health
 from node.service import ServiceHost
 from sharding.ownership import Ownership, OwnershipConfig

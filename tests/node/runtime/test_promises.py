@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.files import CannotStart
+from node.base.data_directory import CannotStart
 from node.runtime.promises import MIN_REWRITE_BYTES, LeaseFile
 from tests.support.waiting import HANG_TIMEOUT
 

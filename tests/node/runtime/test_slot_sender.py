@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from gossip.identity import NodeId
+from node.base.problems import build_refusal
 from node.core.protocol import messages
-from node.problems import build_refusal
 from node.runtime.slot_sender import ReadSlotHeads
 from tests.node.core.harness import make_member
 from tests.node.runtime.alone import A, LoneNode

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from pyroaring import BitMap
 
-from node.calls import ListSortedTasks
+from node.base.calls import ListSortedTasks
 from node.core.task_view import TaskReader
 from node.core.user_facts import build_bulk_command_fact
 from node.runtime import task_index

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.logs import keep_only_critical_logs
+from node.base.logs import keep_only_critical_logs
 from node.runtime import task_log_file, task_logs
 from node.runtime.task_log_file import FILE_NAME, GAP_TEXT, LineQuery, TaskLogFile
 from node.runtime.task_logs import LOST_TEXT, TaskLogs, reencrypt_task_logs

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from node.app import NodeApp
-from node.cli.node_flags import parse_flags, run_setup
+from node.base.data_directory import CannotStart
+from node.commands.cli.node_flags import parse_flags, run_setup
 from node.config.config import EncryptionConfig
-from node.files import CannotStart
 from node.security.data_keys import DataKeys, read_key
+from node.startup.app import NodeApp
 from state.storage.archive import Archive, ArchiveRow, CorruptData
 from state.storage.cipher import Cipher, Undecryptable
 from state.storage.log import Log, rewrite_log

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from aiohttp import ClientSession
 
+from node.commands.terminal.failures import CommandError
+from node.commands.terminal.spec_files import read_specs
 from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
-from node.terminal.failures import CommandError
-from node.terminal.spec_files import read_specs
 from tests.fuzz.targets import TARGETS
 from tests.node.core.harness import CoreHarness
 from tests.node.fake_plugins import make_spec_context, registry

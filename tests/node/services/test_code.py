@@ -248,7 +248,17 @@ async def test_no_task_reads_or_writes_the_code(host: RunningNode, admin: AsyncC
 @pytest.mark.core
 @pytest.mark.parametrize(
     "name",
-    ["../x.py", "/tmp/x.py", "a/../../x.py", "a\\x.py", "x.pth", "x.py\n", "node/app.py", "collect_node.py", "os.py"],
+    [
+        "../x.py",
+        "/tmp/x.py",
+        "a/../../x.py",
+        "a\\x.py",
+        "x.pth",
+        "x.py\n",
+        "node/service.py",
+        "collect_node.py",
+        "os.py",
+    ],
 )
 async def test_a_name_that_leaves_the_folder_or_hides_a_module_is_refused(admin: AsyncClient, name: str) -> None:
     with pytest.raises(ProblemError, match=r"within the folder|would hide"):

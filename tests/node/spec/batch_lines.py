@@ -6,7 +6,7 @@ import msgspec
 
 from collect_node.schema.connections import ConnectionInfo
 from node.spec.model import SpecContext
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 REGISTRY = Registry.from_entry_points()
 CONNECTIONS = {

@@ -5,7 +5,7 @@ from typing import Any
 
 from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import CheckedSpec, SpecChecker
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context
 
 REGISTRY = Registry.from_entry_points()

@@ -1,4 +1,7 @@
-"""All paths agree on the names of credentials. tests/node/migrate/structure checks the settings of a database."""
+"""All paths agree on the names of credentials.
+
+tests/node/commands/migrate/structure checks the settings of a database.
+"""
 
 import re
 from collections.abc import Callable
@@ -7,14 +10,14 @@ import pytest
 
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.spec import TaskSpec
-from node.cli.connections.connector_tasks import list_option_rows
-from node.copy.arguments import CopyArguments, build_task
+from node.commands.cli.connections.connector_tasks import list_option_rows
+from node.commands.copy.arguments import CopyArguments, build_task
 from node.services.audit.journal import diff_for_audit
 from node.services.page.assets import FILES
 from node.spec.connections import build_connection, list_api_credentials
 from node.spec.credentials import list_credential_warnings, refuse_crawl_credentials, refuse_url_credentials
 from node.spec.problems import SpecProblems, redact_value
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.options import credential_names
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
 

@@ -8,7 +8,7 @@ import pytest
 from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
 from node.spec.effective import MAX_CACHED_SPECS, cache_checked_spec, decode_spec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.spec.batch_lines import CONTEXT
 
 

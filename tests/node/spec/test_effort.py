@@ -13,7 +13,6 @@ import pytest
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.app import NodeApp
 from node.spec import check
 from node.spec.check import SpecChecker
 from node.spec.connector_config import parse_manifest_options
@@ -21,7 +20,8 @@ from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from node.spec.streams import list_changed_rules
 from node.spec.toml import parse_toml
-from plugins.registry import Registry
+from node.startup.app import NodeApp
+from plugins.catalog.registry import Registry
 from tests.node.running import make_local_config, wait_until_ready
 
 REGISTRY = Registry.from_entry_points()

@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.spec.leftovers import REMOVED_TABLES, list_leftover_warnings
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 SOURCE = {"plugin": "postgresql-changes", "url": "postgresql://db/shop", "tables": ["a", "b"]}
 SPEC = {"source": SOURCE, "sink": [{"plugin": "sql", "path": "copy.db", "table": "{stream}"}], "sites": {}}

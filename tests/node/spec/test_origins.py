@@ -6,7 +6,7 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.spec.own_tables import fills_from_other_source
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 URL = "postgresql://ann@db/shop"
 SQL = {"plugin": "sql", "url": URL, "table": "t"}

@@ -7,8 +7,8 @@ import pytest
 
 from collect_node.plugin import PluginOptions, Secret
 from node.spec.outside_plugins import PluginReference, list_unknown_options
+from plugins.catalog.versions import rank_version
 from plugins.shared.options.decoding import OptionErrors, decode_options, list_option_names
-from plugins.versions import rank_version
 
 
 class Tls(PluginOptions):

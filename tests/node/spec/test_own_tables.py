@@ -8,7 +8,7 @@ from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import SpecChecker
 from node.spec.own_tables import list_namesakes, writes_into_source
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context
 
 POSTGRESQL = {"url": "postgresql://reader@localhost/shop", "schema": "public"}

@@ -6,7 +6,7 @@ import pytest
 
 from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context
 
 REGISTRY = Registry.from_entry_points()

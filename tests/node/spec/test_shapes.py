@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from collect_node._plugin.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
+from collect_node._data.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext

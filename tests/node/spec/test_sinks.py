@@ -8,7 +8,7 @@ import pytest
 from collect_node.schema.tasks import ProblemItem
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context, registry
 
 VALID_TASK: dict[str, Any] = {

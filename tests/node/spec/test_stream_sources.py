@@ -17,7 +17,7 @@ from node.spec.connections import list_requests
 from node.spec.problems import InvalidSpec
 from node.spec.stream_sources import build_stream_source
 from node.spec.streams import list_changed_rules
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context
 
 REGISTRY = Registry.from_entry_points()

@@ -23,7 +23,7 @@ from node.spec.connections import extract_options
 from node.spec.problems import InvalidSpec
 from node.spec.target_templates import list_used_fields
 from node.spec.targets import Target, build_targets, render_task
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.fake_plugins import make_spec_context
 from tests.plugins.databases import Session, open_session
 from tests.plugins.http_server import serve_api

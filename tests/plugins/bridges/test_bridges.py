@@ -13,8 +13,8 @@ import psutil
 import pytest
 import uvloop
 
+from collect_node._data.types import build_schema
 from collect_node._plugin.context import Program
-from collect_node._plugin.types import build_schema
 from collect_node.plugin import (
     Batch,
     Checkpoint,

@@ -23,7 +23,7 @@ from plugins.duckdb.file import open_shared_file
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
 from plugins.sql.writing.writer import MIN_PLAIN_INSERT_ROWS
-from tests.node.diff.routes import Route, summarize
+from tests.node.features.diff.routes import Route, summarize
 from tests.plugins.databases import query_file
 from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.sql.writing.loader import Loader, to_columns

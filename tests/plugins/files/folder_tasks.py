@@ -10,7 +10,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from collect_node._plugin.types import Field, Schema, parse_type
+from collect_node._data.types import Field, Schema, parse_type
 from collect_node.plugin import Batch, Checkpoint, Erasure, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots
 from plugins.files.formats.jsonl import JsonlSink

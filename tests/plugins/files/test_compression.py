@@ -14,10 +14,10 @@ from collect_node.plugin import Permanent
 from collect_node.schema.tasks import ProblemItem
 from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
+from plugins.catalog.registry import Registry
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.jsonl import JsonlSource
-from plugins.registry import Registry
 from tests.node.fake_plugins import make_spec_context, registry
 from tests.plugins.sample_data import collect_run
 

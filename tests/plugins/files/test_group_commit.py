@@ -27,12 +27,12 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
+from plugins.catalog.registry import Registry
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.writing.sink import FileSink
-from plugins.registry import Registry
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
 from tests.plugins.buckets import PLACES, Place, open_place

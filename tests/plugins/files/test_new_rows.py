@@ -16,7 +16,7 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 
-from collect_node._plugin.ordering import MaxValue
+from collect_node._data.ordering import MaxValue
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSink, CsvSource

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collect_node._plugin.types import build_schema
+from collect_node._data.types import build_schema
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, RecordsRefused, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.parquet_sink import ParquetSink

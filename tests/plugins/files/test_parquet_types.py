@@ -16,8 +16,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow
-from collect_node._plugin.types import build_schema
+from collect_node._data import arrow
+from collect_node._data.types import build_schema
 from collect_node.plugin import Columns, Erasure, Field, JsonText, Permanent, Range, Schema, Since, Type
 from tests.plugins.files.parquet_runs import ParquetTask, make_batch, query_duckdb, read_batches
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
-from collect_node._plugin.types import JSON
+from collect_node._data.types import JSON
 from collect_node.plugin import Field, Permanent, Range, Since
 from plugins.files.formats import csv_columns
 from plugins.files.formats.csv import CsvSource

@@ -20,9 +20,9 @@ from pyiceberg.table import Table
 from pyiceberg.typedef import Record as Partition
 from pyiceberg.types import StringType
 
-from collect_node._plugin import arrow, types
+from collect_node._data import arrow, types
+from collect_node._data.values import convert_value, to_json_value
 from collect_node._plugin.base import read_source
-from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import (
     Batch,
     Checkpoint,

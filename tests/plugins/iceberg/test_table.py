@@ -13,9 +13,9 @@ import pytest
 from pyiceberg.expressions import EqualTo
 from pyiceberg.transforms import BucketTransform
 
-from collect_node._plugin import arrow
-from collect_node._plugin.types import build_schema
-from collect_node._plugin.values import to_json_value
+from collect_node._data import arrow
+from collect_node._data.types import build_schema
+from collect_node._data.values import to_json_value
 from collect_node.plugin import CollectError, Permanent, Schema
 from plugins.iceberg import catalogs, versions
 from plugins.iceberg.table import IcebergTable

@@ -12,10 +12,10 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from collect_node import AsyncClient
-from node.cli.tasks.show import format_task
+from node.commands.cli.tasks.show import format_task
 from tests.docs.tasks import TASKS
-from tests.node.copy.conftest import _home, read_result, run_copy
-from tests.node.migrate.conftest import dump_database
+from tests.node.commands.copy.conftest import _home, read_result, run_copy
+from tests.node.commands.migrate.conftest import dump_database
 from tests.plugins.databases import query_file
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic, make_rows

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import _home, locate_state, read_error, read_result, run_copy
+from tests.node.commands.copy.conftest import _home, locate_state, read_error, read_result, run_copy
 from tests.plugins.kafka.consumers import decode_values, wait_for_messages
 
 __all__ = ["_home"]

@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.docs.tasks import TASKS
-from tests.node.copy.conftest import run_copy
+from tests.node.commands.copy.conftest import run_copy
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.kafka import events
 from tests.plugins.kafka.events import Message

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.kafka import events
 from tests.support.following import LOG, follow_source, wait_for
 from tests.support.kafka_copies import RECORDED, _home, copy
@@ -107,7 +107,7 @@ def test_each_prefix_is_a_copy_of_its_own(feed: Feed, tmp_path: Path) -> None:
     feed.create_table("t", "id int PRIMARY KEY")
     feed.database.run("INSERT INTO t VALUES (1)")
     as_version_3_0_0 = (
-        "from node.copy.follower import Follower; Follower._needs_own_name = lambda _: False; "
+        "from node.commands.copy.follower import Follower; Follower._needs_own_name = lambda _: False; "
         "from node.execution.pipeline import sink_check as s; from msgspec.structs import replace; "
         "encode = s.encode_identity; old = dict(row_filter=None, topic_prefix='', log=None, is_command=False); "
         "s.encode_identity = lambda identity: encode(replace(identity, **old)); "

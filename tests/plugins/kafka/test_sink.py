@@ -10,8 +10,8 @@ from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
 from msgspec.structs import replace
 
+from collect_node._data.types import TEXT
 from collect_node._plugin.changes import ChangeStep, TableOrigin
-from collect_node._plugin.types import TEXT
 from collect_node.plugin import (
     Batch,
     Checkpoint,

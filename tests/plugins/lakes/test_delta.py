@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from collect_node._plugin.values import to_json_value
+from collect_node._data.values import to_json_value
 from collect_node.plugin import Permanent, RecordsRefused, build_schema
 from collect_node.plugin.testing import TASK_ID, FolderRoots, check_failure, check_source
 from plugins.delta import table as delta_table

@@ -16,11 +16,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pyiceberg.catalog.sql import SqlCatalog
 
-from collect_node._plugin import types
-from collect_node._plugin.arrow import from_arrow_schema, from_arrow_type, list_json_values
+from collect_node._data import types
+from collect_node._data.arrow import from_arrow_schema, from_arrow_type, list_json_values
+from collect_node._data.values import convert_value, to_json_value
 from collect_node._plugin.base import read_source
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, digest_rows
-from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import (
     Batch,
     Columns,

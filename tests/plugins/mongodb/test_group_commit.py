@@ -24,10 +24,10 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
+from plugins.catalog.registry import Registry
 from plugins.mongodb import group_commit, pool
 from plugins.mongodb.sink import MongoSink
-from plugins.registry import Registry
 from plugins.shared.network.pools import close_pools
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job

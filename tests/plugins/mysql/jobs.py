@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from node.spec.toml import format_task_file
-from tests.node.copy.conftest import COMMAND
+from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.databases import ScratchDatabase, connect_session
 
 

@@ -12,7 +12,7 @@ from plugins.sql.writing.schema_manager import SchemaManager
 from plugins.sql.writing.sink import SqlSinkOptions
 from plugins.sql.writing.state import SHARD_COLUMN
 from plugins.sql.writing.writer import RUN_COLUMN
-from tests.node.copy.conftest import _home
+from tests.node.commands.copy.conftest import _home
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.mysql.jobs import assert_same_rows, copy_changes, create_user_url, run_collect, set_globals
 

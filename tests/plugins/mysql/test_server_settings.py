@@ -9,7 +9,7 @@ import pytest
 from node.config.stores import StoreConfig
 from node.services.external_stores.rows import COLUMNS, TASKS, MirrorRow
 from node.services.external_stores.sql import SqlStore
-from tests.node.copy.conftest import _home
+from tests.node.commands.copy.conftest import _home
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.mysql.jobs import assert_same_rows, copy_changes, create_user_url, run_collect, set_globals
 

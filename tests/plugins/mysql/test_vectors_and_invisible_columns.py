@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import _home
+from tests.node.commands.copy.conftest import _home
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.mysql.jobs import assert_same_rows, copy_changes, run_collect
 

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from tests.node.copy.conftest import ONE_BY_ONE, _home, read_result
+from tests.node.commands.copy.conftest import ONE_BY_ONE, _home, read_result
 from tests.support.psql import create_database, run_psql
 
 __all__ = ["_home"]

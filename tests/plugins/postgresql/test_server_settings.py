@@ -10,7 +10,7 @@ import pytest
 
 from plugins.postgresql.dialect import Postgresql
 from plugins.sql.url import ConnectionSettings, parse_database_url
-from tests.node.copy.conftest import _home, read_result
+from tests.node.commands.copy.conftest import _home, read_result
 from tests.support.kafka_copies import ONCE, drop_slots
 from tests.support.postgresql_statements import connect_to
 from tests.support.psql import create_database, run_psql, set_defaults

@@ -20,7 +20,7 @@ from collect_node.schema.results import RunResult
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 

@@ -5,7 +5,7 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 
 @pytest.mark.parametrize("role", ["source", "sink"])

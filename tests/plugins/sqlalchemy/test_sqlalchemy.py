@@ -18,10 +18,10 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
+from collect_node._data.exact_json import from_json, to_json
 from collect_node._plugin.changes import ChangeStep
 from collect_node._plugin.copies import ALL_ROWS, CopyContext, Repair, RowSelection
-from collect_node._plugin.exact_json import from_json, to_json
 from collect_node._plugin.options import InvalidOption
 from collect_node.plugin import (
     Batch,
@@ -39,9 +39,9 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
 from collect_node.schema.connections import ConnectionSpec
-from node.row_comparison.repair import repair_rows
+from node.execution.row_comparison.repair import repair_rows
 from node.spec.connections import build_connection
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from plugins.sqlalchemy import tables
 from plugins.sqlalchemy.reading import select_after

@@ -10,7 +10,7 @@ from typing import Any
 import duckdb
 import pytest
 
-from collect_node._plugin import types
+from collect_node._data import types
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.reading import probing
 from plugins.sql.reading.source import SqlSource

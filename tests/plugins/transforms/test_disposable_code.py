@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 from collect_node.schema.code import CodeBundle
-from plugins.capabilities import DisposableState
+from plugins.catalog.capabilities import DisposableState
 from plugins.transforms.disposable_code import is_self_contained, prepare_private_copy
 from plugins.transforms.sent_code import SentCode
 

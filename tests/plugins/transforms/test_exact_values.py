@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from collect_node._plugin.types import build_schema
+from collect_node._data.types import build_schema
 from collect_node.plugin import Batch, JsonText, Record
 from plugins.transforms.exact_values import ExactValues
 

@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node import Client, ClientError
-from collect_node._plugin.types import build_schema
+from collect_node._data.types import build_schema
 from collect_node.plugin import Batch
 from collect_node.schema.results import RunResult
 from plugins.transforms.arrow_batches import ArrowBatch

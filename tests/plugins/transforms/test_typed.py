@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from collect_node._plugin.arrow import build_array
-from collect_node._plugin.arrow_values import ColumnConverter
-from collect_node._plugin.exact_json import to_json
-from collect_node._plugin.types import TEXT, build_schema, parse_type
-from collect_node._plugin.values import convert_value, to_json_value
+from collect_node._data.arrow import build_array
+from collect_node._data.arrow_values import ColumnConverter
+from collect_node._data.exact_json import to_json
+from collect_node._data.types import TEXT, build_schema, parse_type
+from collect_node._data.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Columns, Field, JsonText, Permanent, Schema
 from collect_node.plugin.testing import make_context
 from node.execution.host.records import protect_verbatim_fields

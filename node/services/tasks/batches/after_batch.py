@@ -10,9 +10,9 @@ import asyncio
 
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TERMINAL, ProblemItem
-from node.clock import read_boottime, read_wall_ms
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused, build_validation_error
 from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, LiveTask, TaskBatchWait
-from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
 from node.services.tasks.batches.progress import ReadTaskBatch, TaskBatchReading
 from node.spec.check import CheckedSpec

@@ -9,9 +9,9 @@ import contextlib
 import math
 
 from collect_node.plurals import format_count
-from node.clock import read_boottime
+from node.base.clock import read_boottime
+from node.base.problems import Refused
 from node.core.task_batches import TaskBatchKey
-from node.problems import Refused
 from node.service import ServiceHost
 from node.services.tasks.batches.progress import ReadTaskBatch
 

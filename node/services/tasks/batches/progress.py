@@ -18,8 +18,9 @@ from node.api.request import NameParam, OwningTenant, TenantFilter
 from node.api.response import Reply
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_not_found
 from node.core.outage_view import iter_batch_outages
 from node.core.task_batches import (
     MAX_REPORTED_CAUSES,
@@ -31,7 +32,6 @@ from node.core.task_batches import (
     merge_outages,
     merge_reports,
 )
-from node.problems import Refused, build_not_found
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import refuse_unreadable_archive
 from node.runtime.task_batch_index import TaskBatchIndex

@@ -10,7 +10,7 @@ Its tasks are in the slots of all nodes. So each node asks the others, and delet
 import asyncio
 from collections.abc import Iterator
 
-from node.calls import Call, handles
+from node.base.calls import Call, handles
 from node.core.counts import find_submission_end
 from node.core.task_batches import TaskBatchKey
 from node.runtime.compaction import TaskBatchExpiry, refuse_unreadable_archive

@@ -10,10 +10,10 @@ import contextlib
 import msgspec
 
 from collect_node.grouping import group_pairs
-from node.calls import Call, ExpireMeshLogs, FindTaskOwner, TaskOwner, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, ExpireMeshLogs, FindTaskOwner, TaskOwner, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import Refused
 from node.core.task_view import TaskReader
-from node.problems import Refused
 from node.runtime.task_log_file import FUNCTION, LoggedRun
 from node.service import ServiceHost
 from node.services.tasks.storage.replicas import Replicas, TaskRef

@@ -18,8 +18,8 @@ from node.execution.host.job_calls import DiscardRunJob
 from node.spec.diff_tasks import is_diff_task
 from node.spec.edits import apply_spec_changes
 from node.spec.streams import narrow_spec
-from plugins.capabilities import DiscardsRuns
-from plugins.registry import Registry
+from plugins.catalog.capabilities import DiscardsRuns
+from plugins.catalog.registry import Registry
 from sharding.ids import TaskId
 from sharding.ownership import NO_TOKEN
 from state import merge

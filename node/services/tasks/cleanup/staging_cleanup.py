@@ -19,12 +19,12 @@ from pyroaring import BitMap
 
 from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
-from node.calls import AlertTenant, Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import AlertTenant, Call, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.logs import get_logger
+from node.base.problems import Refused, build_refusal
 from node.core.protocol.wire import WireJob, pack_job, unpack_job
 from node.core.task_view import TaskReader
-from node.logs import get_logger
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.cleanup.log_expiry import ReadTaskOwner

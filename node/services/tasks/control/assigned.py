@@ -3,8 +3,8 @@
 import msgspec
 
 from collect_node.schema.tasks import ErrorEntry, Task
-from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks, handles
-from node.problems import build_not_found, build_refusal
+from node.base.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks, handles
+from node.base.problems import build_not_found, build_refusal
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.services.tasks.control.changer import ControlTask
@@ -17,7 +17,7 @@ from node.spec.check import CheckedSpec
 from node.spec.diff_tasks import is_diff_task_name
 from node.spec.effective import decode_spec
 from node.spec.tenant_grants import UPSTREAM
-from plugins.capabilities import BUFFER_SINK
+from plugins.catalog.capabilities import BUFFER_SINK
 
 
 class AssignedTaskCalls:

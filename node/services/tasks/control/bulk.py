@@ -14,13 +14,13 @@ from pyroaring import BitMap
 from collect_node.grouping import group_pairs
 from collect_node.schema.tasks import TERMINAL, is_priority_settable
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.error_summary import matches_error
 from node.core import user_facts
 from node.core.counts import split_bulk_tasks
 from node.core.task_view import FAILING, TaskReader
 from node.core.user_facts import FactWrite
-from node.error_summary import matches_error
 from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

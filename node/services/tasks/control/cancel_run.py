@@ -4,9 +4,9 @@ The command is `AbandonRun`. `LiveRun.can_cancel` decides when the run ends.
 """
 
 from collect_node.schema.tasks import TERMINAL
+from node.base.problems import build_refusal
 from node.core.scheduling.past import is_refresh_pending
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from state.commands import AbandonRun, Command
 from state.merge import RunRequest
 

@@ -14,10 +14,11 @@ from collect_node.schema.sites import Site
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task
 from collect_node.site_status import list_backlog_losses
-from node.calls import Call, CountUndelivered, handles
+from node.base.calls import Call, CountUndelivered, handles
+from node.base.problems import Refused, build_refusal, require_confirmation
+from node.base.site_calls import ListSites
 from node.core import user_facts
 from node.core.task_view import TaskReader
-from node.problems import Refused, build_refusal, require_confirmation
 from node.security.keyring import KeyRing
 from node.services.tasks.control.cancel_run import list_cancel_commands, list_cancel_warnings
 from node.services.tasks.control.cursors import set_cursor
@@ -54,13 +55,12 @@ from node.services.tasks.create.losses import ReplacedCopies, TaskLosses
 from node.services.tasks.hosts.local_paths import HomeChange, PathLocator
 from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance
-from node.site_calls import ListSites
 from node.spec import credentials
 from node.spec.diff_tasks import is_diff_task
 from node.spec.effective import decode_spec
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.tenant_grants import UPSTREAM
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.ids import parse_task_id
 from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
 

@@ -5,19 +5,19 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import spell_exactly_like
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_exactly_like
 from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
+from node.base.problems import build_refusal
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.control.runs import require_idle_task
 from node.spec.connections import rebind_spec
 from node.spec.masks import hides_cursor
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import ReplaceSpec
 from state.facts import HIDDEN_VALUE
 

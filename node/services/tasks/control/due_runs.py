@@ -2,6 +2,7 @@
 
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.losses import Loss
+from node.base.problems import build_refusal, require_confirmation
 from node.core.scheduling.due_times import (
     STORED_OUTCOMES,
     build_day_key,
@@ -9,7 +10,6 @@ from node.core.scheduling.due_times import (
     list_pending_times,
 )
 from node.core.task_view import TaskReader
-from node.problems import build_refusal, require_confirmation
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.storage.store import name_run
 from node.spec.due_rules import (
@@ -19,7 +19,7 @@ from node.spec.due_rules import (
     list_due_times,
     repeats_rows,
 )
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import Command, StartRun
 
 _ONLY_WHOLE_RUNS = (

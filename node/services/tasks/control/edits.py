@@ -7,13 +7,13 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Source
 from collect_node.schema.batches import is_generated_batch
 from collect_node.schema.spec import TaskSpec, is_instant
+from node.base.problems import build_refusal
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
-from node.problems import build_refusal
 from node.security.keyring import KeyRing
 from node.services.tasks.batches.after_batch import build_own_batch_error
 from node.services.tasks.control.options import ControlOptions
@@ -36,7 +36,7 @@ from node.spec.streams import (
     list_changed_rules,
     selects_stream,
 )
-from plugins.registry import Registry, UnknownPlugin
+from plugins.catalog.registry import Registry, UnknownPlugin
 from state.commands import ChangeLimits, ChangeRetryPolicy, Command, ReplaceSpec, SetPriority, StartRun
 
 STARTS_OVER_WARNING = (

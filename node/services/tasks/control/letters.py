@@ -9,6 +9,7 @@ import msgspec
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Source
 from collect_node.schema.tasks import REPLAY_RUN_KIND, UNFINISHED_RUN, explain_reload
+from node.base.problems import build_refusal
 from node.core.letter_causes import explain_letters
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.due_times import find_run_due_ms
@@ -16,13 +17,12 @@ from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import can_replay_letters
-from node.problems import build_refusal
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.control.runs import captures_changes, is_unpublished
 from node.services.tasks.queries.read import format_task_ref
 from node.services.tasks.storage.store import name_run
 from node.spec.tenant_grants import UPSTREAM
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state import merge
 from state.commands import Command, ReplayLetters
 from state.envelope import chunk_by_size

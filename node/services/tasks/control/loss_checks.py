@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import msgspec
 
 from collect_node.schema.losses import Loss
-from node.problems import Refused
+from node.base.problems import Refused
 from node.services.tasks.control.changer import ControlTask, FindReplacedCopies
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.losses import CopyInspections

@@ -24,8 +24,8 @@ from node.api.request import Confirmed, IdempotencyKey, NameParam, Nothing, Prio
 from node.api.response import Reply
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import ExpireMeshLogs
-from node.problems import Refused, build_parameter_error, require_confirmation
+from node.base.calls import ExpireMeshLogs
+from node.base.problems import Refused, build_parameter_error, require_confirmation
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.services.tasks.batches.progress import build_unknown_batch_error

@@ -28,9 +28,10 @@ from node.api.request import (
 from node.api.response import ENCODER, JSON, TOML, Reply
 from node.api.route import delete, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Ask, ExpireMeshLogs
+from node.base.calls import Ask, ExpireMeshLogs
+from node.base.problems import Refused, build_refusal, require_confirmation
+from node.base.site_calls import CheckSiteRunsTask
 from node.core.conflict_view import explain_superseded_task
-from node.problems import Refused, build_refusal, require_confirmation
 from node.replication_slots import SourceReleases
 from node.services.tasks.control.changer import ControlTask
 from node.services.tasks.control.letters import require_storable_numbers
@@ -41,7 +42,6 @@ from node.services.tasks.create.inheritance import ReadInheritance, WriteInherit
 from node.services.tasks.create.submit import TaskSubmits
 from node.services.tasks.queries.read import LetterCause
 from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas, TaskRef, explain_unconfirmed_command
-from node.site_calls import CheckSiteRunsTask
 from node.spec.masks import hides_values
 from node.spec.model import RequestBody
 

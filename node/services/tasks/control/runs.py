@@ -9,13 +9,13 @@ from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ONLY_REJECTED_ROWS, REPLAY_RUN_KIND, TERMINAL, Run
+from node.base.error_summary import describe_dead_letters
+from node.base.problems import Refused, build_refusal, require_confirmation
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.error_summary import describe_dead_letters
-from node.problems import Refused, build_refusal, require_confirmation
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.losses import TaskLosses
 from node.services.tasks.queries.backfill import choose_backfill_range
@@ -25,7 +25,7 @@ from node.spec.connections import rebind_spec
 from node.spec.effective import decode_spec
 from node.spec.kept_history import dismiss_history
 from node.spec.stream_sources import has_endpoints
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.tables.names import list_matching_patterns, matches_name
 from state import merge
 from state.commands import (

@@ -5,15 +5,15 @@ from collections.abc import Mapping
 import msgspec
 
 from collect_node.schema.connections import ConnectionInfo
+from node.base.problems import build_refusal
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.control.runs import extract_retry_policy, require_replayable_source
 from node.services.tasks.create.losses import TaskLosses
 from node.services.tasks.queries.site_summaries import AT_THE_SITE, build_site_refusal
 from node.services.tasks.storage.store import name_run
 from node.spec.connections import rebind_spec
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import AbandonRun, ChangeRetryPolicy, Command, CommandSites, ReplaceSpec, StartRun
 
 _REMEDIES = {

@@ -1,8 +1,8 @@
 """Pauses, resumes, cancels or deletes a task."""
 
 from collect_node.schema.tasks import TERMINAL
+from node.base.problems import build_refusal
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.services.tasks.storage.store import name_run
 from state.commands import COMMAND_TYPES, AbandonRun, Cancel, Command, Delete, Resume, RetryRun
 

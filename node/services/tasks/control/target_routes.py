@@ -17,12 +17,13 @@ from gossip.identity import NodeId
 from node.api.context import record_change
 from node.api.request import Confirmed, PageSize, TargetId
 from node.api.route import get, post
-from node.calls import Call, R, handles
+from node.base.calls import Call, R, handles
+from node.base.problems import Refused, build_refusal, require_confirmation
 from node.core.failed_targets import describe_failed_targets
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.protocol.wire import WireJob, WireReport, pack_job, pack_report, unpack_job, unpack_report
 from node.execution.host.job_calls import JobCall
-from node.problems import Refused, build_refusal, require_confirmation
+from node.features.targets.calls import EraseTargetJob, ListTargetsJob
 from node.runtime.calls import NoAnswer
 from node.runtime.task_logs import format_target_prefix
 from node.service import ServiceHost
@@ -35,7 +36,6 @@ from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas, 
 from node.services.tasks.storage.store import TaskStore
 from node.spec.effective import decode_spec
 from node.spec.model import RequestBody
-from node.targets.calls import EraseTargetJob, ListTargetsJob
 from sharding.ownership import NO_TOKEN
 from state import merge
 
@@ -73,7 +73,7 @@ class ListFailedTargets(TaskCall[TargetPage], name="failed-targets", kw_only=Tru
 
 
 class RunTargetJob(Call[WireReport], name="target-job"):
-    """Any node -> a node that can reach the sink: run a job of `node.targets.requests`."""
+    """Any node -> a node that can reach the sink: run a job of `node.features.targets.requests`."""
 
     job: WireJob
 

@@ -2,8 +2,8 @@
 
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import explain_reload
-from node.calls import Call
-from node.problems import build_refusal
+from node.base.calls import Call
+from node.base.problems import build_refusal
 from node.services.tasks.control.options import ControlOptions
 
 _REFRESH = "`collect run TASK --target ID --full-refresh`"

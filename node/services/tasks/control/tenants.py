@@ -7,11 +7,11 @@ import msgspec
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.tasks import Task
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
+from node.base.problems import build_refusal
 from node.config.setting import PAUSED_TENANTS, TenantPause
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task_name

@@ -32,7 +32,7 @@ from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.api.signature import Param
-from node.problems import Refused, build_refusal, build_validation_error
+from node.base.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
 from node.services.tasks.create.bulk_sinks import UnsharedCommits
 from node.services.tasks.create.submit import Durability, Force, TaskSubmits, build_deleted_task_error

@@ -6,8 +6,8 @@ import msgspec
 
 from collect_node.plugin import Verifiable
 from collect_node.schema.spec import TaskSpec
-from plugins.capabilities import CommitsGroups
-from plugins.registry import Registry
+from plugins.catalog.capabilities import CommitsGroups
+from plugins.catalog.registry import Registry
 
 MANY_TASKS = 200
 """Tasks of one request for one table. Fewer commits do little harm."""

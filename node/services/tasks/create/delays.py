@@ -11,10 +11,10 @@ from typing import Annotated, Any
 import msgspec
 
 from node.api.signature import From, Param
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.problems import build_parameter_error, build_refusal
 from node.core.task_view import format_timestamp
 from node.core.user_facts import Submission, hash_specs
-from node.problems import build_parameter_error, build_refusal
 from node.spec.check import encode_spec
 from node.spec.effective import decode_spec
 from node.spec.schedule import MAX_INTERVAL

@@ -10,11 +10,11 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from msgspec.structs import replace
 
 from collect_node.schema.tasks import ProblemItem
-from node.calls import Call, handles
-from node.clock import read_boottime
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime
+from node.base.problems import Refused, build_validation_error
 from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, iter_current_runs
 from node.core.scheduling.task import LiveTask, TaskKey
-from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
 from node.services.tasks.storage.replicas import Replicas
 from node.services.tasks.storage.store import TaskStore

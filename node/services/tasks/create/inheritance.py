@@ -10,11 +10,11 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.schema.tasks import Task
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import build_refusal
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.services.tasks.storage.store import TaskStore
 from node.spec.effective import decode_spec
 from state import merge

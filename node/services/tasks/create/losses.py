@@ -31,7 +31,8 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from collect_node.schema.tasks import StreamDetail
 from collect_node.site_status import list_backlog_losses
 from gossip.identity import NodeId
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_refusal
 from node.core.change_view import collect_mirror_counts
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import JobKey
@@ -43,7 +44,6 @@ from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.execution.jobs.inspection import InspectJob
 from node.execution.jobs.trial_job import build_trial_job
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.queries.streams import describe_streams
@@ -65,8 +65,8 @@ from node.spec.write_modes import (
     hash_target_list,
     is_other_list,
 )
-from plugins.capabilities import BUFFER_SINK
-from plugins.registry import Registry
+from plugins.catalog.capabilities import BUFFER_SINK
+from plugins.catalog.registry import Registry
 from plugins.shared.tables.names import list_matching_patterns
 from state import merge
 from state.commands import Command, CommandSites, Delete, Home, ReplaceSpec, ReplayLetters, SetHome, StartRun

@@ -21,12 +21,12 @@ from node.api.request import Confirmed, GivenKey, decode_task, read_body
 from node.api.response import JSON, TOML, respond_json, respond_task
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import Call, SubmitTaskFile, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, SubmitTaskFile, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_refusal, build_validation_error, require_confirmation
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
-from node.problems import Refused, build_refusal, build_validation_error, require_confirmation
 from node.runtime.quotas import build_quota_error
 from node.security.keyring import KeyRing
 from node.service import ServiceHost
@@ -60,7 +60,7 @@ from node.spec.masks import may_hide_values
 from node.spec.outside_plugins import find_plugin_references
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from node.spec.shapes import ShapeCache, ShapeChecker, pick_samples
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, Home, ReplaceSpec, StartRun, Undelete

@@ -1,6 +1,6 @@
 """Lets a new task continue from the state that `collect copy` has left in its sink; see `jobs.restoring`."""
 
-from node.calls import Call, handles
+from node.base.calls import Call, handles
 from node.execution.host.plugin_calls import TakeOverCopy
 from node.services.tasks.storage.replicas import Replicas
 from node.services.tasks.storage.store import TaskStore, name_run

@@ -14,15 +14,15 @@ from collect_node.schema.backup import HISTORY_FORMAT, MAX_HISTORY, ImportReques
 from collect_node.schema.tasks import Problem
 from node.api.request import read_typed_body
 from node.api.route import get, post
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.core import user_facts
 from node.core.history import SubmissionHistory
 from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.run_start import find_run_definition
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
-from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
 from node.services.tasks.create.submit import TaskSubmits
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS

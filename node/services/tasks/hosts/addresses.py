@@ -14,15 +14,15 @@ from collect_node._plugin.hosts import InvalidHost, normalize_host
 from collect_node.plugin import CollectError
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
-from node.calls import Call, CheckConnectionAddress, handles
+from node.base.calls import Call, CheckConnectionAddress, handles
 from node.execution.host.sandbox import TenantRules
 from node.service import ServiceHost
 from node.services.tasks.hosts.roots import list_plugin_tables
 from node.spec.check import CheckedSpec
 from node.spec.connections import make_connection_key
 from node.spec.hosts import find_host
+from plugins.catalog.traits import get_proxy_name
 from plugins.files.stores.schemes import get_store_option
-from plugins.traits import get_proxy_name
 
 RESOLVE_TIMEOUT = 0.5
 """Seconds for which a request waits for the addresses of a host."""

@@ -18,8 +18,8 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, handles
-from node.problems import Refused
+from node.base.calls import Call, handles
+from node.base.problems import Refused
 from node.runtime.calls import Rpc
 from node.services.tasks.hosts.local_paths import ANYWHERE, LocalPath, PathKey, PathLocator
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS, FindPathUsers, PathUser

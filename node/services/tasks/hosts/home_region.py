@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from cachetools import FIFOCache
 from yarl import URL
 
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused
 from node.core.machine import Core
-from node.problems import Refused
 from node.runtime.calls import Rpc
 from node.services.tasks.storage.replicas import Replicas
 from node.spec.check import CheckedSpec

@@ -15,18 +15,18 @@ import msgspec
 
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
+from node.base.problems import build_refusal
 from node.core.machine import Core
 from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import NO_FOLDER, TaskRequirements, explain_placement_mismatch
 from node.core.scheduling.sides import choose_folder
 from node.core.task_view import TaskReader
 from node.execution.host.roots import split_root
-from node.problems import build_refusal
 from node.runtime.health import NodeHealth
 from node.services.tasks.hosts.roots import list_plugin_tables, list_table_paths
 from node.spec.effective import get_placement, has_placed_sides
 from node.spec.model import DEFAULT_ROOT
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import Command, Home, SetHome
 
 ANYWHERE = PlacementSpec()

@@ -15,8 +15,8 @@ import msgspec
 from cachetools import TTLCache
 
 from gossip.identity import NodeId
-from node.calls import Call, handles
-from node.clock import read_boottime, read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_boottime, read_wall_ms
 from node.core.task_view import TaskReader
 from node.runtime.compaction import Compactor
 from node.services.tasks.hosts.local_paths import PathKey, PathLocator

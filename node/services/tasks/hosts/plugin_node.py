@@ -25,14 +25,14 @@ from node.api.forwarding import (
     relay_response,
 )
 from node.api.route import Route
-from node.calls import Call, ReadClock, handles
+from node.base.calls import Call, ReadClock, handles
+from node.base.problems import Refused, build_problem, build_refusal
 from node.core.protocol.messages import NodeInfo
-from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer, run_concurrently
 from node.service import ServiceHost
 from node.spec.outside_plugins import PluginReference, list_unknown_options
-from plugins.registry import is_built_in
-from plugins.versions import rank_version
+from plugins.catalog.registry import is_built_in
+from plugins.catalog.versions import rank_version
 
 T = TypeVar("T")
 

@@ -18,10 +18,10 @@ from node.spec.effective import list_sources
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import build_sample_source
-from plugins.capabilities import RunsSql
-from plugins.registry import Registry
+from plugins.catalog.capabilities import RunsSql
+from plugins.catalog.registry import Registry
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import OptionErrors, decode_options
-from plugins.traits import get_traits
 
 _MAY_HAVE_PATH = re.compile(rb'"(path"|sqlite:|duckdb:)')
 

@@ -13,7 +13,7 @@ from collect_node.schema.tasks import TERMINAL, EditPlan, Task
 from node.api.context import Caller
 from node.api.response import JSON, TOML
 from node.api.route import post
-from node.problems import build_refusal
+from node.base.problems import build_refusal
 from node.services.tasks.control.edits import (
     FIXED_NAME_AND_TENANT,
     MOVE_WARNING,
@@ -35,7 +35,7 @@ from node.spec.leftovers import list_leftover_warnings
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_start_ms
 from node.spec.stream_patterns import is_stream_pattern
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 
 @dataclass(eq=False, repr=False)

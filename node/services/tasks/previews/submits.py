@@ -14,13 +14,13 @@ from gossip.identity import NodeId
 from node.api.context import Caller, record_change
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_problem, build_refusal
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
 from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, Sample
 from node.execution.jobs.trial_job import build_trial_job
-from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.control.edits import explain_start_over, should_start_over

@@ -5,14 +5,14 @@ from typing import Any
 
 import msgspec
 
-from collect_node._plugin import ordering
-from collect_node._plugin.spelling import spell_exactly_like
-from collect_node._plugin.text_times import has_zone
+from collect_node._data import ordering
+from collect_node._data.spelling import spell_exactly_like
+from collect_node._data.text_times import has_zone
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
+from node.base.problems import build_refusal
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
 from node.core.task_view import TaskReader
-from node.problems import build_refusal
 from node.spec.effective import decode_spec
 from node.spec.masks import conceal_cursor
 from node.spec.rules import localize_bound

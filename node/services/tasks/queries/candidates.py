@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from collect_node.schema.tasks import TERMINAL
-from node.calls import TaskSearch
+from node.base.calls import TaskSearch
 from node.core.task_view import FAILING
 from node.runtime.task_index import IndexEntry, TaskIndex
 from state.storage.archive_index import RowSearch

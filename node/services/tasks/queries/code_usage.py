@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from collect_node.schema.tasks import TASK_STATES
-from node.calls import ListUsedCode, TaskSearch, handles
+from node.base.calls import ListUsedCode, TaskSearch, handles
 from node.services.tasks.queries.listing import ITEMS_PER_YIELD, SlotSearch, TaskLists
 from node.spec.functions import extract_code_ids, list_function_offers
 

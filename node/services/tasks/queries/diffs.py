@@ -19,20 +19,20 @@ from node.api.request import Confirmed, IdempotencyKey, TargetId
 from node.api.response import Reply, respond_json
 from node.api.route import delete, get, post
 from node.api.signature import Param
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import Refused, build_not_found, build_refusal, require_confirmation
+from node.base.site_calls import CheckSiteRunsTask, ListSites
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
-from node.problems import Refused, build_not_found, build_refusal, require_confirmation
 from node.services.tasks.queries.read import ReadCoverage
 from node.services.tasks.queries.streams import describe_streams
 from node.services.tasks.storage.diff_tasks import build_diff_task_facts, find_diff_task, update_diff_tasks
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run
-from node.site_calls import CheckSiteRunsTask, ListSites
 from node.spec.diff_tasks import (
     REQUESTED,
     SCHEDULED,
@@ -45,7 +45,7 @@ from node.spec.diff_tasks import (
     read_comparison,
 )
 from node.spec.model import RequestBody
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.tables.names import check_patterns, matches_name
 from sharding.ids import TaskId, parse_task_id
 from state import merge

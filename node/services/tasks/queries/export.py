@@ -17,18 +17,18 @@ from gossip.identity import NodeId
 from node.api.response import BYTES, respond_stream
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
+from node.base.calls import Call, handles
+from node.base.problems import build_refusal
 from node.execution.host.change_rules import locate_change_sink
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import build_tenant_roots
-from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
 from node.services.tasks.queries.read import ReadPlacement, TaskPlacement
 from node.services.tasks.queries.site_summaries import build_site_refusal
 from node.services.tasks.storage.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
+from plugins.catalog.registry import Registry
 from plugins.no_source import NO_ROWS
-from plugins.registry import Registry
 from state.facts import StreamPlan
 
 

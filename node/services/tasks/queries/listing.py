@@ -23,12 +23,12 @@ from node.api.request import FilterText, PageSize, TenantFilter
 from node.api.response import JSON, NDJSON, cancel_on_disconnect, respond_json, respond_list, wants_ndjson
 from node.api.route import get
 from node.api.signature import From, Param
-from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
-from node.clock import read_wall_ms
+from node.base.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
+from node.base.clock import read_wall_ms
+from node.base.error_summary import describe_similar_errors, matches_error
+from node.base.problems import Refused, build_parameter_error, build_refusal
 from node.core.task_rows import Failure, Ranking, SubmissionRows, TaskRow
 from node.core.task_view import FAILING, TaskReader, format_timestamp
-from node.error_summary import describe_similar_errors, matches_error
-from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.task_index import ITEMS_PER_SUBMISSION, MAX_CACHED_ARCHIVE_ITEMS, IndexEntry, TaskIndex, run_paced
 from node.service import ServiceHost

@@ -6,17 +6,17 @@ from typing import Annotated
 
 import msgspec
 
-from collect_node._plugin.times import parse_instant
+from collect_node._data.times import parse_instant
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import ErrorEntry, LogEntry, Task
 from node.api.response import JSON, NDJSON
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_parameter_error, build_refusal
 from node.core.task_view import format_timestamp
 from node.execution.host.notices import OUTPUT_NOT_KEPT
-from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.task_log_file import FUNCTION, GAP, LineQuery
 from node.service import ServiceHost
 from node.services.tasks.cleanup.log_expiry import find_deletion_time

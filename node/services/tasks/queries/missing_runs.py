@@ -16,7 +16,7 @@ from node.spec.due_rules import (
     keeps_other_days,
     repeats_rows,
 )
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 MAX_LISTED_PERIODS = 5
 _OUTCOME_WORDS = {"failed": "failed", "partial": "failed in part", "cancelled": "cancelled", "skipped": "skipped"}

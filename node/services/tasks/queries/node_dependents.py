@@ -12,13 +12,13 @@ from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.request import PathId
 from node.api.route import get
-from node.calls import TaskSearch, handles
+from node.base.calls import TaskSearch, handles
+from node.base.problems import build_not_found
 from node.core.machine import Core
 from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.task import derive_requirements, derive_step_requirements
 from node.core.task_view import TaskReader
-from node.problems import build_not_found
 from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.queries.listing import ITEMS_PER_YIELD, SlotSearch, TaskLists
 from node.spec.endpoints import build_label

@@ -39,16 +39,16 @@ from node.api.response import (
 )
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, R, handles
+from node.base.calls import Call, R, handles
+from node.base.error_summary import describe_dead_letters, list_other_host_failures, summarize_errors
+from node.base.problems import build_not_found, build_refusal
 from node.core.change_view import find_change_position
 from node.core.letter_causes import explain_letters, group_letters
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
-from node.error_summary import describe_dead_letters, list_other_host_failures, summarize_errors
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, SinkOwner
-from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.hosts.home_node import TaskHomes
 from node.services.tasks.queries.backfill import describe_coverage
@@ -60,7 +60,7 @@ from node.services.tasks.storage.store import TaskStore
 from node.spec.check import may_have_time_placeholder
 from node.spec.due_rules import list_misspelling_warnings
 from node.spec.endpoints import add_endpoints
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 _CONNECTION_CODES = frozenset(
     {

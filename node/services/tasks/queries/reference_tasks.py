@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from node.calls import FindReferenceTasks, ReferenceTask, TaskSearch, handles
+from node.base.calls import FindReferenceTasks, ReferenceTask, TaskSearch, handles
 from node.core.scheduling.health_checks import can_repeat_request, identify_workload
 from node.core.scheduling.server_keys import derive_server_keys
 from node.core.task_view import TaskReader

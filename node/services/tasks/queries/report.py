@@ -16,9 +16,9 @@ from node.api.request import MAX_LIMIT
 from node.api.response import Reply
 from node.api.route import get
 from node.api.signature import Param
+from node.base.error_summary import summarize_errors
+from node.base.problems import build_refusal
 from node.core.machine import Core
-from node.error_summary import summarize_errors
-from node.problems import build_refusal
 from node.services.tasks.queries.read import ReadErrors, ReadRuns, ReadShards
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, ReadTask, Replicas
 from node.spec.endpoints import add_endpoints

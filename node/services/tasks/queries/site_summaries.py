@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Task
 from collect_node.site_status import summarize_sites
-from node.calls import Ask
-from node.problems import Refused, build_refusal
-from node.site_calls import ListSites
+from node.base.calls import Ask
+from node.base.problems import Refused, build_refusal
+from node.base.site_calls import ListSites
 
 AT_THE_SITE = "run that command at the site, on its own node"
 

@@ -35,7 +35,7 @@ from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.api.request import PageSize, TenantFilter
 from node.api.response import cancel_on_disconnect
 from node.api.route import get
-from node.calls import ReadTaskScan, TaskSearch, handles
+from node.base.calls import ReadTaskScan, TaskSearch, handles
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.status_view import choose_stream_status
@@ -53,7 +53,7 @@ from node.spec.diff_tasks import DIFFERENT
 from node.spec.endpoints import describe_endpoint, describe_sink
 from node.spec.stream_sources import omits_endpoint
 from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules
-from plugins.registry import Registry, UnknownPlugin
+from plugins.catalog.registry import Registry, UnknownPlugin
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key

@@ -8,7 +8,7 @@ from aiohttp import web
 from node.api.request import decode_task, read_body
 from node.api.response import JSON, TOML
 from node.api.route import post
-from node.problems import build_refusal
+from node.base.problems import build_refusal
 from node.spec.check import MAX_BYTES
 from node.spec.connections import unbind_table
 from node.spec.toml import format_task_file

@@ -17,8 +17,8 @@ from collect_node.schema.tasks import Task
 from node.api.response import respond_task
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, handles
-from node.problems import Refused
+from node.base.calls import Call, handles
+from node.base.problems import Refused
 from node.runtime.calls import Rpc
 from node.services.tasks.queries.site_summaries import build_site_refusal
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, ReadTask, Replicas, TaskRef

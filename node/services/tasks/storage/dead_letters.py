@@ -2,13 +2,13 @@
 
 import uuid
 
-from node.calls import Call, handles
-from node.clock import read_wall_ms
+from node.base.calls import Call, handles
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_refusal
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dead_letters import build_letter_facts, chunk_letters
 from node.core.task_view import TaskReader
 from node.execution.host.plugin_calls import StoreDeadLetters
-from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer, SlotRouter
 from node.service import ServiceHost
 from node.services.tasks.storage.store import TaskStore, require_disks

@@ -2,11 +2,11 @@
 
 import hashlib
 
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused
 from node.core import user_facts
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
-from node.problems import Refused
 from node.services.tasks.storage.store import TaskStore, name_run
 from node.spec.diff_tasks import REQUESTED, SCHEDULED, Comparison, build_diff_task, locate_diff_task
 from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, SetHome, StartRun, Undelete

@@ -16,10 +16,10 @@ from collect_node.schema.tasks import ProblemItem, Task
 from gossip.identity import NodeId
 from node.api.request import PathId, TenantFilter
 from node.api.signature import From
-from node.calls import Call, R, TaskSearch
+from node.base.calls import Call, R, TaskSearch
+from node.base.problems import PROBLEM_TYPE_PREFIX, Refused, build_not_found, build_refusal
 from node.core.machine import Core
 from node.core.scheduling.dependencies import UpstreamTask
-from node.problems import PROBLEM_TYPE_PREFIX, Refused, build_not_found, build_refusal
 from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
 from node.spec.problems import find_closest_word

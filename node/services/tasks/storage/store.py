@@ -10,12 +10,12 @@ from msgspec.structs import replace
 from collect_node._plugin.faults import FULL_REFRESH
 from collect_node._plugin.remedies import Rerun
 from collect_node.schema.tasks import Task
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
+from node.base.problems import Refused, build_not_found, build_problem, build_refusal
 from node.core import user_facts
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite
-from node.problems import Refused, build_not_found, build_problem, build_refusal
 from node.service import ServiceHost
 from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id

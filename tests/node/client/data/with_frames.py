@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node import InvalidInput, copy, read
-from collect_node._plugin.arrow import serialize_table
+from collect_node._data.arrow import serialize_table
 from collect_node.client.frames import PIECE_BYTES, TypedColumn, cut_frame
 from collect_node.client.rows import normalize_row
 

@@ -1,7 +1,7 @@
 """The thresholds of the circuit breaker, as a task batch meets them in simulated time.
 
-tests/node/targets/test_queues.py tests the same thresholds with lists. Both files state the numbers and import none, so
-that a changed threshold fails both.
+tests/node/features/targets/test_queues.py tests the same thresholds with lists. Both files state the numbers and import
+none, so that a changed threshold fails both.
 """
 
 import pytest

@@ -12,7 +12,7 @@ from node.core.scheduling import pruning
 from node.services.tasks.queries.read import list_abandoned_runs
 from node.services.verify.findings import report_folder_problems
 from node.services.verify.outputs import _count_written_records
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state import merge
 from tests.bench import counts
 from tests.node.core.harness import CoreHarness, make_member

@@ -12,7 +12,7 @@ from node.core.stream_view import describe_with_streams
 from node.services.alerts.messages import summarize_alert
 from node.services.alerts.symptoms import find_symptoms, group_symptoms
 from node.services.tasks.queries.streams import describe_streams
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.facts import StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
 from tests.node.core.scheduling.pruning import INCREMENTAL, get_stored_facts, submit_scheduled

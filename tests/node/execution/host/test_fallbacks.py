@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import _home, read_result
+from tests.node.commands.copy.conftest import _home, read_result
 from tests.support.suppressed_errors import take_tracebacks
 
 __all__ = ["_home"]

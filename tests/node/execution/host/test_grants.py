@@ -22,7 +22,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, build_connection_variable
 from node.spec.connections import Connection, build_connection
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 

@@ -6,9 +6,9 @@ import pytest
 
 from collect_node._plugin.tree import OutsideRoot
 from collect_node.plugin import Permanent
-from node.backup.objects import generate_keys
 from node.config.config import load_config
 from node.execution.host.roots import FolderRoots, build_roots
+from node.features.backup.objects import generate_keys
 from plugins.files.stores.store import FolderStore
 
 

@@ -29,9 +29,9 @@ from node.execution.jobs.job import JobRun
 from node.execution.pipeline.mask_keys import KeyBinding, bind_run_keys, list_bindings
 from node.job_catalog import handle_job
 from node.spec.connections import bind_table, build_connection
+from plugins.catalog.registry import Registry
 from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource
-from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 

@@ -21,8 +21,8 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
+from plugins.catalog.registry import Registry
 from plugins.files.writing.sink import FileSink
-from plugins.registry import Registry
 from tests.node.execution.conftest import job
 
 pytestmark = pytest.mark.costly

@@ -33,9 +33,9 @@ from node.execution.jobs.small_tasks import LateBundles, LeaseContext
 from node.execution.pipeline.pipeline import Pipeline
 from node.job_catalog import handle_job
 from node.spec.connections import Connection
+from plugins.catalog.registry import Registry
 from plugins.http import buffering
 from plugins.http.session import CONNECTIONS_PER_HOST
-from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from plugins.transforms.fields import FieldsTransform
 from state.facts import FIRST_RUN

@@ -12,7 +12,7 @@ import msgspec
 
 from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schema, Transform, Type
 from collect_node.schema.spec import TaskSpec
-from node.calls import Ask
+from node.base.calls import Ask
 from node.core.protocol.jobs import JobKey, JobReport
 from node.core.protocol.wire import WireJob, WireReport, pack_report, unpack_job
 from node.execution.host.plugin_context import PluginCounters
@@ -22,7 +22,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 FUNCTIONS: dict[str, Callable[[Record], list[Record]]] = {
     "rebuild": lambda row: [{"id": row["id"], "twice": row["n"] * 2}] if row["n"] >= 5 else [],

@@ -29,10 +29,10 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.execution.workers.runner import Runner
 from node.job_catalog import handle_job
+from plugins.catalog.registry import Registry
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
-from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.support.waiting import HANG_TIMEOUT
 

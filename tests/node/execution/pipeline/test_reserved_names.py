@@ -9,8 +9,8 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, Job, JobKey, Replay
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.buffering import free_site_field
-from node.sites.jobs.rules import add_site
-from plugins.capabilities import BUFFER_SINK
+from node.features.sites.jobs.rules import add_site
+from plugins.catalog.capabilities import BUFFER_SINK
 from tests.node.execution.conftest import JobHarness
 
 

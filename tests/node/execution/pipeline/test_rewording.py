@@ -10,12 +10,12 @@ import pytest
 from collect_node._plugin.notices import ADDED_COLUMN, REWIND, ROWS_DIFFER, SCHEMA_CHANGE, Notice, read_schema_change
 from collect_node.plugin import Since
 from collect_node.schema.tasks import Run
+from node.base.error_summary import normalize_error
 from node.core.protocol.wire import WireReport
-from node.error_summary import normalize_error
 from node.execution.host.notices import JobNotices
+from node.features.sites.uplink.reports import _find_rewinds
 from node.services.alerts.symptoms import _list_findings
 from node.services.tasks.queries.streams import _find_changed_table
-from node.sites.uplink.reports import _find_rewinds
 from state.facts import Totals
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite
 

@@ -16,7 +16,7 @@ from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import Runner
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import CountSource, FileSink

@@ -10,7 +10,7 @@ from gossip.config import SwimConfig
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState, Meta
 from gossip.versions import PROTOCOL
-from node.clock import read_boottime
+from node.base.clock import read_boottime
 from node.mesh.membership.clone_guard import CloneGuard
 from node.mesh.membership.membership import Membership
 from node.mesh.membership.swim_driver import MembershipConfig, NodeCredentials

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from node.cli.node_flags import parse_flags, run_setup
+from node.commands.cli.node_flags import parse_flags, run_setup
 from node.mesh.membership.bootstrap import JoinOptions, StartDecision, decide_startup
 from node.mesh.membership.mdns import MdnsAdvert
 from node.security.join_tokens import JoinToken

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import itertools
 
-from node.address import split_address
+from node.base.address import split_address
 from node.mesh.membership.join_client import JOIN_TIMEOUT, join_with_key
 from tests.node.mesh.membership.join_harness import JoinServerHarness, make_entry
 from tests.node.mesh.transport.kit import new_keys

@@ -11,7 +11,7 @@ from zeroconf import ServiceInfo, ServiceStateChange
 from zeroconf.asyncio import AsyncZeroconf
 
 from gossip.identity import NodeId
-from node.address import BadAddress
+from node.base.address import BadAddress
 from node.mesh.membership import mdns
 from node.mesh.membership.mdns import MdnsAdvert, MdnsBrowser, MdnsDiscovery, discover_nodes, parse_advert
 from tests.node.mesh.membership.proposing import record_proposals

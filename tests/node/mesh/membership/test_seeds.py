@@ -15,7 +15,7 @@ import dns.rrset
 import pytest
 from structlog.testing import capture_logs
 
-from node.address import BadAddress
+from node.base.address import BadAddress
 from node.mesh.membership import seeds as formerly
 from node.mesh.membership import seeds as seeds_module
 from node.mesh.membership.seeds import FormerAddresses, SeedDiscovery, UnresolvedName, resolve_seed

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from node.files import CannotStart
+from node.base.data_directory import CannotStart
+from node.features.sites.uplink.state import STATE_FILE
 from node.mesh.membership.bootstrap import JoinOptions, decide_startup
 from node.mesh.membership.join_server import JoinFailed, JoinReason
 from node.mesh.membership.unused import MESH_FILES, SIGNS_OF_USE, list_uses
@@ -16,7 +17,6 @@ from node.security.join_tokens import JoinToken, JoinTokens, OneTimeToken
 from node.security.keys import ClusterKey, generate_cluster_key, load_node_keys
 from node.security.setting_history import Revisions
 from node.services.catalog import SERVICES
-from node.sites.uplink.state import STATE_FILE
 from tests.node.running import RunningNode, wait_until_ready
 
 KEY = generate_cluster_key()

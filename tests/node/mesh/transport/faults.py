@@ -13,7 +13,7 @@ import time
 
 import psutil
 
-from node.address import split_address
+from node.base.address import split_address
 from tests.node.mesh.transport.kit import PlaneNode, make_roster, new_keys
 from tests.support.waiting import wait_until
 

@@ -8,9 +8,9 @@ import asyncio
 from collections import deque
 
 from gossip.identity import NodeId
-from node.address import split_address
+from node.base.address import split_address
+from node.base.problems import MessageTooLarge
 from node.mesh.transport.base import CONTROL_HWM, MAX_CONTROL_BYTES, OnMessage
-from node.problems import MessageTooLarge
 from node.security.roster import Roster
 
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 import pytest
 
 from gossip.identity import NodeId
+from node.base.problems import MessageTooLarge
 from node.mesh.transport.base import Transport
 from node.mesh.transport.plane import ZmqPlane
-from node.problems import MessageTooLarge
 from node.security.keys import NodeKeys
 from node.security.roster import Roster
 from tests.node.mesh.transport.kit import make_roster, new_keys, open_gated_context

@@ -7,7 +7,7 @@ import uuid
 
 import pytest
 
-from node.address import split_address
+from node.base.address import split_address
 from node.mesh.transport import names
 from tests.node.mesh.transport.kit import PlaneNode, make_roster, new_keys
 from tests.support.waiting import wait_until

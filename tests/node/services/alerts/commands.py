@@ -3,7 +3,7 @@
 import asyncio
 import shlex
 
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 
 
 async def run_cli(line: str) -> int:

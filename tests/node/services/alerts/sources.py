@@ -6,7 +6,7 @@ from pathlib import Path
 
 from collect_node.plugin import PluginContext
 from plugins.bench import BenchSource
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 
 
 class AlertingSource(BenchSource):

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import AlertDelivery, AlertExample, AlertGroup, AlertStatus, Silence
-from node.error_summary import normalize_error
+from node.base.error_summary import normalize_error
 from node.services.alerts import lifecycle
 from node.services.alerts.messages import summarize_alert
 from node.services.alerts.store import AlertEntry

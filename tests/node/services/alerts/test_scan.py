@@ -9,7 +9,7 @@ import pytest
 from collect_node import AsyncClient
 from collect_node._plugin.changes import ChangePosition, TableState, build_stop_alert
 from collect_node.schema.alerts import AlertExample
-from node.calls import find_handlers
+from node.base.calls import find_handlers
 from node.core.protocol.jobs import JobCounts
 from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.raised import RaisedAlert, is_table_stopped

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from collect_node._plugin.faults import Fault
-from node.calls import find_handlers
+from node.base.calls import find_handlers
 from node.core.protocol.jobs import JobCounts
 from node.services.alerts import stalls
 from node.services.alerts.scan import SymptomScanner

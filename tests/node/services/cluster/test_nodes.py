@@ -8,8 +8,8 @@ import pytest
 
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
-from node.calls import find_handlers
-from node.problems import Refused
+from node.base.calls import find_handlers
+from node.base.problems import Refused
 from node.services.cluster import nodes as nodes_module
 from node.services.cluster.health import list_absence_concerns, list_shortage_concerns
 from node.services.cluster.nodes import DrainBody, NodeControl

@@ -7,7 +7,7 @@ import pytest
 
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
-from node.calls import find_handlers
+from node.base.calls import find_handlers
 from node.core.protocol.jobs import Job, JobCounts, JobKey, ProgressReport
 from node.services.cluster import health
 from node.services.cluster.overview import ClusterOverview, sum_record_rates

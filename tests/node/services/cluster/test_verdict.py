@@ -9,8 +9,8 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity
 from collect_node.schema.cluster import MeshOverview
-from node.calls import TaskScan
-from node.cli.cluster.mesh import _format_cluster_summary, _list_affected_tasks
+from node.base.calls import TaskScan
+from node.commands.cli.cluster.mesh import _format_cluster_summary, _list_affected_tasks
 from node.services.cluster.verdict import judge_data, merge_scans
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until

@@ -9,7 +9,7 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import Diagnosis
-from node.calls import ReadClock, handles
+from node.base.calls import ReadClock, handles
 from node.execution.host.roots import MARKER
 from node.services.doctor import Examination, _count_days_left, diagnose_nodes
 from tests.node.running import RunningNode, wait_until_ready

@@ -6,8 +6,8 @@ from typing import Any, cast
 import pytest
 
 from collect_node.client import connection
+from node.base.problems import Refused
 from node.mesh.membership.membership import Membership
-from node.problems import Refused
 from node.service import ServiceHost
 from node.services.enrollment import EnrollmentService
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gossip.identity import NodeId
-from node.calls import CallHandler
+from node.base.calls import CallHandler
 from node.runtime.calls import Rpc
 from node.runtime.events import MAX_BUFFERED_EVENTS, EventStream, StreamEvent
 from node.services import events as module

@@ -20,9 +20,9 @@ from collect_node.schema.sites import SiteReport
 from node.execution.host.plugin_calls import TenantCache
 from node.services.metrics import MAX_LABEL_VALUES
 from tests.docs.blocks import DOCS, read_blocks
+from tests.node.features.sites.main.caller import join_site
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
-from tests.node.sites.main.caller import join_site
 from tests.support.failing_tasks import FAILING
 from tests.support.ports import reserve_ports
 from tests.support.servers import ROOT, find_program, run_server

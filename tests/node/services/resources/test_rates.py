@@ -12,10 +12,10 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
+from node.base.problems import Refused
 from node.execution.host.plugin_calls import ReadKeyLimits, RequestReservations, Reservations
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate
-from node.problems import Refused
 from node.services.resources.key_locks import KeyLocks
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready

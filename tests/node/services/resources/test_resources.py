@@ -11,9 +11,9 @@ from msgspec.json import encode
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin import Permanent, Retryable
 from collect_node.schema.cluster import Allocation, ResourceUse
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
+from node.commands.terminal.failures import OK, USAGE
 from node.execution.host.shared_rate import TenantResources
-from node.terminal.failures import OK, USAGE
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant
 from tests.scenarios.mesh import wait_until

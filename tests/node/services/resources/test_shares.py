@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
+from node.base.problems import Refused
 from node.core.quorum.electorate import Electorate
 from node.core.quorum.quorum import LeaseConfig
 from node.execution.host.plugin_calls import ListResources, RequestPermit, RequestReservations
-from node.problems import Refused
 from node.service import ServiceHost, make_services
 from node.services.resources.key_locks import LOCK_TTL
 from node.services.resources.service import ResourceService

@@ -2,8 +2,8 @@
 
 import pytest
 
-from node.app import NodeApp
 from node.runtime.health import SubmitThrottle
+from node.startup.app import NodeApp
 from tests.support.waiting import NEVER, wait_until
 
 

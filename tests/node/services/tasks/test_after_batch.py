@@ -12,7 +12,7 @@ from msgspec.json import Encoder
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
-from node.clock import read_wall_ms
+from node.base.clock import read_wall_ms
 from node.services.tasks.batches import after_batch
 from node.services.tasks.storage import store
 from tests.node.running import wait_for_task

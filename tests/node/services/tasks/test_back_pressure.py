@@ -10,7 +10,7 @@ import pytest
 from aiohttp import ClientSession
 
 from collect_node import AsyncClient, Client, ProblemError
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from tests.node.running import RunningNode, module_node
 from tests.node.services.tasks.overload import Overload
 from tests.node.services.tenants.conftest import YEARLY_TASK

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from collect_node._plugin.data import ExportPiece
+from node.base.problems import Refused
 from node.execution.host.roots import FolderRoots
-from node.problems import Refused
 from node.services.tasks.queries.export import Exporter, ReadExportPiece, stream_export
+from plugins.catalog.registry import Registry
 from plugins.files.writing.export import PIECE_BYTES
-from plugins.registry import Registry
 
 REGISTRY = Registry.from_entry_points()
 

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from collect_node.schema.access import TenantPolicy
-from node.problems import Refused
+from node.base.problems import Refused
 from node.services.tasks.control.changer import ControlTask
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.group_commit import MAX_GROUP_SIZE
 from node.services.tasks.create.submit import Submitted
 from node.services.tasks.service import TaskService
 from node.services.tasks.storage.replicas import TaskRef
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.host import archive_submission
 from tests.node.services.tasks.serving import make_node_in_mesh, service_of
@@ -103,7 +103,7 @@ async def test_a_full_disk_refuses_all_members_and_frees_their_quota(
 ) -> None:
     service.host.quotas.set_policies({"default": TenantPolicy(tasks=3)})
     with monkeypatch.context() as patch:
-        patch.setattr("node.files.DataDirectory.measure_free_bytes", lambda _: 0)
+        patch.setattr("node.base.data_directory.DataDirectory.measure_free_bytes", lambda _: 0)
         assert [refused.problem.status for refused in await submit_concurrently(service, 3)] == [507] * 3
     assert [answer.created for answer in await submit_concurrently(service, 3)] == [True] * 3
 

@@ -12,8 +12,8 @@ import pytest
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
-from node.calls import CallHandler
-from node.problems import Refused, build_refusal
+from node.base.calls import CallHandler
+from node.base.problems import Refused, build_refusal
 from node.runtime.calls import run_concurrently
 from node.services.tasks.hosts.home_region import (
     MAX_SERVERS,

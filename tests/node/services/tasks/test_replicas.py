@@ -9,8 +9,8 @@ import pytest
 
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import CallHandler
-from node.problems import Refused, build_refusal
+from node.base.calls import CallHandler
+from node.base.problems import Refused, build_refusal
 from node.security.roster import RosterEntry
 from node.services.tasks.queries.listing import TaskSelector
 from node.services.tasks.queries.read import ReadRuns

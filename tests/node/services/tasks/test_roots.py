@@ -7,7 +7,7 @@ import msgspec
 from collect_node.schema.spec import TaskSpec
 from node.core.task_view import TaskReader
 from node.services.tasks.hosts.roots import TaskRoots, list_plugin_paths
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host

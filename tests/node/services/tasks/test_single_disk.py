@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from node.app import NodeApp
+from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 
 pytestmark = pytest.mark.costly

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from collect_node.schema.tasks import Task
+from node.base.problems import Refused
 from node.core import user_facts
-from node.problems import Refused
 from node.service import ServiceHost
 from node.services.tasks.control.changer import ControlTask
 from node.services.tasks.control.options import ControlOptions

@@ -14,7 +14,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plugin import InvalidOption
 from collect_node.schema.connections import ConnectionInfo
 from node.spec.connections import bind_table
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.running import RunningNode
 from tests.support.failing_tasks import run_and_get_error
 

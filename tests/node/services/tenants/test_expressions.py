@@ -12,7 +12,7 @@ import pytest
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.cli.app import run_command
+from node.commands.cli.app import run_command
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.node.services.tenants.conftest import SMALL_TASK

@@ -11,7 +11,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import TenantPolicy
-from node.problems import Refused
+from node.base.problems import Refused
 from node.runtime.quotas import DAY, Quotas
 from node.services.tenants.usage import DailyCounts, divide_quota
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready

@@ -11,14 +11,14 @@ import msgspec
 import pytest
 
 from gossip.identity import NodeId
-from node.calls import find_handlers
+from node.base.calls import find_handlers
 from node.core import user_facts
 from node.execution.host.roots import FolderRoots
 from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decode_row, encode_row
 from node.services.verify.archives import ArchiveCheck, CheckArchive, ListSubmissions, ReadArchivedRow, RepairRow
 from node.services.verify.verifier import Verifier
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from state.commands import Pause
 from state.snapshot import StoredFact
 from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decompress_facts

@@ -11,9 +11,9 @@ import pytest
 from collect_node.plugin.testing import FolderRoots
 from node.execution.host import roots
 from node.services.verify.outputs import CheckFolder, FolderCheck, ListOutputs, SlotInspector
+from plugins.catalog.registry import Registry
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.writing.manifest import MANIFEST_FILE
-from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_node_info, make_spec
 from tests.node.host import archive_submission, open_host

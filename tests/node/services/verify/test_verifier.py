@@ -10,12 +10,12 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.tasks import Finding, VerifySummary
 from gossip.identity import NodeId
-from node.calls import find_handlers
-from node.cli.app import run_command
+from node.base.calls import find_handlers
+from node.base.problems import build_refusal
+from node.commands.cli.app import run_command
 from node.execution.host.roots import FolderRoots
-from node.problems import build_refusal
 from node.services.verify.verifier import Verifier
-from plugins.registry import Registry
+from plugins.catalog.registry import Registry
 from tests.node.core.harness import make_member
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.runtime.alone import LoneNode

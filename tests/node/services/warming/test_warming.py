@@ -8,9 +8,9 @@ from aiohttp import web
 
 from collect_node import AsyncClient
 from collect_node.schema.access import TenantPolicy
-from node.app import NodeApp
 from node.core.scheduling.task import LiveTask
 from node.services import warming as service
+from node.startup.app import NodeApp
 from tests.node.core.harness import make_spec
 from tests.node.host import open_host
 from tests.node.running import make_local_config, wait_until_ready

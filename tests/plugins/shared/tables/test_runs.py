@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node._plugin.runs import Publication, decide_publication, select_published_runs
 from collect_node.plugin import RunSummary
 

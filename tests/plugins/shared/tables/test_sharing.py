@@ -12,7 +12,7 @@ import duckdb
 import msgspec
 import pytest
 
-from collect_node._plugin.types import Field, Schema, Type
+from collect_node._data.types import Field, Schema, Type
 from collect_node.plugin import Batch, Record
 from collect_node.plugin.table_suite import TABLE, SinkDriver
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
@@ -25,8 +25,8 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
+from plugins.catalog.registry import Registry
 from plugins.files.formats.parquet_sink import ParquetSink
-from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.plugins.databases import shared
 from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore

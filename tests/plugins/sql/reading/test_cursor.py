@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from collect_node._plugin import ordering
+from collect_node._data import ordering
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan, Since
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.shared.reading import boundary

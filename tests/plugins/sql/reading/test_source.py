@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node._plugin.exact_json import JsonText
+from collect_node._data.exact_json import JsonText
 from collect_node.plugin import CollectContext, CollectError, CollectRequest, Permanent, Range, Record, Since
 from collect_node.plugin.testing import make_context
 from plugins.shared.network.net import NetworkRules

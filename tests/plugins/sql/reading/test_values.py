@@ -18,11 +18,11 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from collect_node._plugin import arrow
+from collect_node._data import arrow
+from collect_node._data.exact_json import JsonText, from_json
+from collect_node._data.types import Type, parse_type
+from collect_node._data.values import convert_value, to_json_value
 from collect_node._plugin.evolution import SchemaEvolution
-from collect_node._plugin.exact_json import JsonText, from_json
-from collect_node._plugin.types import Type, parse_type
-from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import Batch, CollectContext, Columns, Range, RecordsRefused, Schema, Since
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.reading import scan

@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from collect_node._plugin.arrow import build_array
+from collect_node._data.arrow import build_array
 from collect_node.plugin import (
     Batch,
     Checkpoint,

@@ -17,7 +17,7 @@ import pyarrow as pa
 import pytest
 from msgspec.structs import replace
 
-from collect_node._plugin.arrow import build_array
+from collect_node._data.arrow import build_array
 from collect_node._plugin.changes import ChangeStep
 from collect_node._plugin.context import Scope
 from collect_node.plugin import (

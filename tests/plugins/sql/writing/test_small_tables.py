@@ -22,8 +22,8 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
-from plugins.capabilities import RunCommit
-from plugins.registry import Registry
+from plugins.catalog.capabilities import RunCommit
+from plugins.catalog.registry import Registry
 from plugins.sql.database import Database
 from plugins.sql.reading.scan import MAX_SMALL_ROWS
 from plugins.sql.reading.source import SqlSource

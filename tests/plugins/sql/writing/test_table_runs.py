@@ -13,7 +13,7 @@ import pytest
 from collect_node.plugin import Erasable, Erasure, Record
 from node.core.protocol.jobs import JobKey, JobReport, TaskBatchMembership, TaskPast
 from node.execution.jobs import small_runs
-from plugins.capabilities import RunCommit
+from plugins.catalog.capabilities import RunCommit
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.sink import SqlSink
 from plugins.sql.writing.writer import ShardWriter

@@ -13,10 +13,10 @@ import pytest
 from collect_node.plugin import Record, Retryable
 from node.core.protocol.jobs import JobReport, TaskBatchMembership
 from node.execution.jobs import small_runs
+from plugins.catalog.traits import TRAITS
 from plugins.sql.writing import widening
 from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.sink import SqlSink
-from plugins.traits import TRAITS
 from tests.plugins.databases import Session, name_state_table, open_session, query_file, shared
 from tests.plugins.sql.writing.batch_tasks import APPEND, BATCH, MODES, name_task
 from tests.support.group_commits import Worker, create_worker

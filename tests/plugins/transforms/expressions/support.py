@@ -6,7 +6,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from collect_node._plugin.arrow import build_array
+from collect_node._data.arrow import build_array
 from collect_node.plugin import Batch, Columns, Record, Schema
 from collect_node.plugin.testing import make_context
 from plugins.transforms.fields import FieldsOptions, FieldsTransform

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from collect_node._plugin.arrow import from_arrow_schema
-from collect_node._plugin.types import parse_type
+from collect_node._data.arrow import from_arrow_schema
+from collect_node._data.types import parse_type
 from collect_node.plugin import Batch, Columns, Field, JsonText, Permanent, Schema, build_schema
 from node.execution.host.letter_masks import mask_reason
 from plugins.transforms.expressions import engine, evaluation

@@ -10,8 +10,8 @@ import psycopg
 import pyarrow as pa
 import pytest
 
+from collect_node._data.values import convert_value, to_json_value
 from collect_node._plugin.options import InvalidOption
-from collect_node._plugin.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Columns, Field, Permanent, Schema, build_schema
 from tests.plugins.transforms.expressions.support import apply_options, create_transform, list_values, to_columns
 from tests.tools.reference import ROOT

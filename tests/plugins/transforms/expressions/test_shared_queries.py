@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from collect_node._plugin.types import parse_type
+from collect_node._data.types import parse_type
 from collect_node.plugin import Batch, Field, Record, Schema
 from collect_node.plugin.testing import make_context
 from plugins.transforms.expressions import evaluation, shared_queries

@@ -1,0 +1,277 @@
+"""A copy tells of repeated rows, of fields without a column and of rejected rows, also in a fresh container."""
+
+import contextlib
+import json
+import threading
+from collections.abc import Iterator
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pytest
+
+from collect_node import Client
+from node.spec.toml import format_task_file
+from plugins.sql.writing.state import POSITIONS
+from tests.node.commands.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_warnings
+from tests.node.running import RunningNode, wait_until_ready
+from tests.plugins.databases import query_sqlite
+from tests.plugins.shared.tables.stores import STORES
+
+pytestmark = pytest.mark.slow
+
+NO_KEY = "the copy has no key"
+REJECTED = "earlier calls have rejected "
+ORDERS = ("shop.db", "dwh.db", "--table", "orders", "--incremental", "version")
+
+
+@pytest.fixture
+def url(_home: None) -> Iterator[str]:
+    """The address of the file `items`, as an API."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/items"
+        server.shutdown()
+
+
+def serve_rows(*rows: dict[str, Any]) -> None:
+    Path("items").write_text(json.dumps(rows))
+
+
+# ---- no key
+
+
+@pytest.mark.core
+def test_an_api_without_a_key_warns_until_its_remedy_is_taken(url: str) -> None:
+    command = (url, "out.db", "--incremental", "at")
+    for version in (1, 2):
+        serve_rows({"ID": 1, "at": version})
+        (warning,) = copy_afresh(*command)
+        assert NO_KEY in warning
+        assert "add --key ID and repeat the command with --full-refresh" in warning
+    assert copy_afresh(*command) == []  # nothing was stored
+
+    serve_rows({"ID": 1, "at": 2}, {"ID": 2, "at": 3})
+    assert copy_afresh(*command, "--write-mode", "append") == []
+    assert query_sqlite(Path("out.db"), "SELECT count(*) FROM items") == [(3,)]  # it has kept the cursor
+
+    assert copy_afresh(*command, "--key", "ID", "--full-refresh", "--yes") == []
+    assert query_sqlite(Path("out.db"), "SELECT ID, at FROM items") == [(1, 2), (2, 3)]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("out.db", "--incremental", "at", "--write-mode", "append"),
+        ("out.db", "--incremental", "id"),
+        ("out/", "--incremental", "at"),
+        ("out.db",),
+    ],
+)
+def test_an_append_that_is_meant_or_harmless_does_not_warn(url: str, arguments: tuple[str, ...]) -> None:
+    serve_rows({"id": 1, "at": 1}, {"id": 2, "at": 1})
+    assert copy_afresh(url, *arguments) == []
+
+
+def test_a_file_without_a_key_warns_too() -> None:
+    Path("in.csv").write_text("name,at\na,1\n")
+    (warning,) = copy_afresh("in.csv", "out.duckdb", "--incremental", "at")
+    assert "add --key COLUMN" in warning
+
+
+# ---- null in every row
+
+
+@pytest.mark.parametrize(
+    "sink",
+    [pytest.param("duckdb", marks=pytest.mark.core), "postgresql", "delta", "iceberg", "sqlalchemy", "clickhouse"],
+)
+def test_a_null_field_is_named_once(
+    url: str, sink: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    store = STORES[sink](request.getfixturevalue)
+    plugin = "sql" if sink in ("duckdb", "postgresql") else sink
+    task = {
+        "mode": "incremental",
+        "incremental": {"field": "id"},
+        "source": {"plugin": "http", "url": url},
+        "sink": {"plugin": plugin, **store.locate_table("copied")},
+    }
+    Path("task.toml").write_text(format_task_file(task))
+    nights: list[tuple[dict[str, Any], list[str]]] = [
+        ({"closed": None, "note": "a"}, ["closed"]),
+        ({"closed": None, "note": None, "owner": None}, ["owner"]),
+        ({"closed": None, "note": None, "owner": None}, []),
+        ({"closed": 7}, []),
+    ]
+    for key, (row, named) in enumerate(nights):
+        serve_rows({"id": key, **row})
+        assert select_warnings(copy_afresh("task.toml"), NO_COLUMN) == named
+    assert {row["id"]: row["closed"] for row in store.read_table("copied")} == {0: None, 1: None, 2: None, 3: 7}
+
+
+@pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
+def test_the_first_value_of_a_null_field_leaves_no_gap(url: str, copy: Any) -> None:
+    command = (url, "out.duckdb", "--incremental", "id", "--key", "id")
+    serve_rows({"id": 1, "closed": None})
+    copy(*command)
+
+    serve_rows({"id": 2, "closed": 7, "owner": "ann"})
+    assert select_warnings(copy(*command), "are NULL in the earlier rows: ") == ["owner"]
+
+
+@pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
+@pytest.mark.parametrize("options", [(), ("--key", "id")])
+def test_a_full_copy_names_a_null_field_once(url: str, copy: Any, options: tuple[str, ...]) -> None:
+    serve_rows({"id": 1, "closed": None}, {"id": 2, "closed": None})
+    named = [select_warnings(copy(url, "out.duckdb", *options), NO_COLUMN) for _ in range(3)]
+    assert named == [["closed"], [], []]
+
+
+@pytest.mark.parametrize(
+    "arguments", [("out.db",), ("out.parquet",), ("out.duckdb", "--set", "sink.types.closed=text")]
+)
+def test_a_null_field_with_a_column_is_not_named(url: str, arguments: tuple[str, ...]) -> None:
+    serve_rows({"id": 1, "closed": None}, {"id": 2, "closed": None})
+    assert copy_afresh(url, *arguments) == []
+
+    if arguments[0] == "out.db":
+        assert query_sqlite(Path("out.db"), "SELECT closed FROM items") == [(None,), (None,)]
+        return
+    is_file = arguments[0] == "out.parquet"
+    with duckdb.connect(":memory:" if is_file else "out.duckdb") as db:
+        assert "closed" in (db.read_parquet("out.parquet") if is_file else db.table("items")).columns
+
+
+def test_a_value_in_another_shard_counts() -> None:
+    Path("in").mkdir()
+    for number in range(3):
+        row = {"id": number, "closed": None, "late": 5 if number == 1 else None, "pad": "x" * 500}
+        Path(f"in/{number}.jsonl").write_text(f"{json.dumps(row)}\n" * 3000)
+    warnings = copy_afresh("in/*.jsonl", "out.duckdb", "--sink-table", "t", "--set", "limits.shards=3")
+    assert select_warnings(warnings, NO_COLUMN) == ["closed"]
+
+
+def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path: Path) -> None:
+    task: dict[str, Any] = {
+        "name": "items",
+        "mode": "incremental",
+        "incremental": {"field": "at"},
+        "source": {"plugin": "http", "url": url},
+        "sink": {"plugin": "sql", "path": "out.duckdb", "table": "items"},
+    }
+    (tmp_path / "node").mkdir()
+    with contextlib.closing(RunningNode(tmp_path / "node", settings={"network.allow": "127.0.0.1/32"})) as node:
+        node.run(wait_until_ready(node.app))
+        token = (node.app.config.node.data_dir / "api.token").read_text().strip()
+        with Client(node.url, token=token) as client:
+            for version, named in ((1, ["closed"]), (2, [])):
+                serve_rows({"id": 1, "at": version, "closed": None})
+                run = client.run(task).tasks[0].run
+                assert run is not None
+                assert (select_warnings(run.notes, NO_COLUMN), run.new_fields) == (named, {})
+                assert any('set key = ["id"] in the sink' in text for text in run.warnings)
+
+            serve_rows({"id": 1, "at": 3})
+            appending = {**task, "sink": {**task["sink"], "mode": "append"}}
+            client.apply(appending)
+            run = client.run(appending).tasks[0].run
+            assert run is not None
+            assert run.warnings == []
+    with duckdb.connect(tmp_path / "node/out.duckdb") as db:
+        assert db.sql('SELECT "at" FROM items ORDER BY 1').fetchall() == [(1,), (2,), (3,)]
+
+
+# ---- rejected rows
+
+
+def add_orders(*quantities: object, table: str = "orders", file: str = "shop.db") -> None:
+    """Add rows, and a last one that fits, so that the cursor moves past the others."""
+    query_sqlite(Path(file), f"CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY, qty, version INTEGER)")
+    for quantity in (*quantities, 1):
+        version = f"(SELECT count(*) FROM {table})"
+        query_sqlite(Path(file), f"INSERT INTO {table} (qty, version) VALUES ({quantity!r}, {version})")
+
+
+def create_strict_table(table: str = "orders") -> None:
+    query_sqlite(Path("dwh.db"), f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, qty CHECK (qty < 9), version INTEGER)")
+
+
+@pytest.mark.parametrize("copy", [pytest.param(copy_afresh, marks=pytest.mark.core), copy_at_home])
+def test_rejected_rows_are_told_until_they_are_reloaded(copy: Any) -> None:
+    command = (*ORDERS, "--write-mode", "upsert")
+    create_strict_table()
+    add_orders(5554443332224)
+    assert select_warnings(copy(*command, code=3), REJECTED) == []
+    assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
+    add_orders(5554443332225, 5554443332226)
+    assert select_warnings(copy(*command, code=3), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_warnings(copy(*command), REJECTED) == ["3 rows, which the copy may lack"]
+    assert b"555444333222" not in Path("dwh.db").read_bytes()
+
+    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2 WHERE qty > 5554443332224")
+    assert select_warnings(copy(*command, "--reload", code=3), REJECTED) == []
+    assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
+    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2")
+    assert (copy(*command, "--reload"), copy(*command)) == ([], [])
+    rows = "SELECT * FROM orders ORDER BY id"
+    assert query_sqlite(Path("dwh.db"), rows) == query_sqlite(Path("shop.db"), rows)
+
+
+@pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
+def test_rejected_rows_of_one_of_several_tables_can_be_dismissed(copy: Any) -> None:
+    command = (*ORDERS, "--table", "items", "--write-mode", "append")
+    create_strict_table()
+    add_orders(50)
+    add_orders(table="items")
+    copy(*command, code=3)
+    for _ in range(2):
+        (warning,) = copy(*command)
+        assert "1 row of orders" in warning
+        assert "--full-refresh" in warning
+    assert (copy(*command, "--set", "expect.dismiss=rejected"), copy(*command)) == ([], [])
+
+
+def test_retries_count_a_rejected_row_at_the_cursor_once() -> None:
+    create_strict_table()
+    add_orders(1)
+    query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 50 WHERE id = 2")
+    counts = [select_warnings(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
+    assert counts[1:] == [["1 row, which the copy may lack"]] * 2
+
+
+def test_the_sink_learns_of_rows_that_only_the_state_folder_knew() -> None:
+    command = (*ORDERS, "--write-mode", "upsert")
+    create_strict_table()
+    add_orders(50, 60)
+    copy_at_home(*command, code=3)
+    as_in_3_1 = "json_remove(high, '$[0].rejected', '$[0].adds_rejected')"
+    query_sqlite(Path("dwh.db"), f"UPDATE {POSITIONS} SET high = {as_in_3_1} WHERE shard = 'bookmarks'")
+    for copy in (copy_at_home, copy_afresh):
+        assert select_warnings(copy(*command), REJECTED) == ["2 rows, which the copy may lack"]
+
+
+@pytest.mark.parametrize("sink", ["out/", "out.duckdb", "delta:lake"])
+def test_rejected_lines_of_an_inbox_are_told_until_a_full_refresh(sink: str) -> None:
+    command = ("in/*.jsonl", sink, "--set", "mode=incremental", "--set", "source.min_age=0")
+    Path("in").mkdir()
+    Path("in/1.jsonl").write_text('{"id": 1}\n{"id":\n{"id": 3}\n')
+    copy_afresh(*command, code=3)
+    assert select_warnings(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
+    Path("in/2.jsonl").write_text('{"id": 4}\n')
+    assert select_warnings(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
+
+    Path("in/1.jsonl").write_text('{"id": 1}\n{"id": 2}\n{"id": 3}\n')
+    assert (copy_afresh(*command, "--full-refresh", "--yes"), copy_afresh(*command)) == ([], [])
+
+
+def test_rejected_rows_of_a_target_are_told() -> None:
+    command = ("{target.id}.db", *ORDERS[1:], "--targets", "list.csv", "--set", "sink.types.qty=int64")
+    Path("list.csv").write_text("id\na\nb\n")
+    add_orders(*[1] * 200, "many", file="a.db")
+    add_orders(file="b.db")
+    copy_afresh(*command, code=3)
+    assert len(select_warnings(copy_afresh(*command), REJECTED)) == 1
+    assert (copy_afresh(*command, "--set", "expect.dismiss=rejected"), copy_afresh(*command)) == ([], [])
