@@ -21,6 +21,7 @@ client are built on it, and both can be installed without the node.
     faults        an error as a value, as reports and the API carry it
     local_faults  which errors may lie with the host, so that another one is tried
     notices       a warning or a schema change as a value
+    outcomes      what a notice does to its run, and the list of all doubts and gaps
     old_texts     converts the errors and warnings that old releases have stored as plain texts
     options       declaring and checking options
     state_format  refuses the state that another version has left in a destination

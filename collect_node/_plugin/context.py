@@ -11,6 +11,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from collect_node._plugin.faults import NO_FAULT, Fault
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import NoticeRules
 from collect_node._plugin.remedies import Rerun
 from collect_node._plugin.time_zones import TimeZones
 from collect_node._plugin.tree import Tree
@@ -483,7 +485,8 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
 
     **Reports**
 
-    - `note`: Like `PluginContext.warn`, for what is no problem, such as a choice that the plugin has made.
+    - `notice_rules`: What the task has dismissed. `PluginContext.report` applies them.
+    - `note`: Receives the notes that a plugin gives to `PluginContext.report`.
     - `report_schema_change`: Tells the user of a change to the destination, such as "column price was added as date".
       Name its kind, table and column with `notices.Notice.attach`.
     - `report_columns`: For a sink that makes a column only with its first value: `(missing, present)` names the fields
@@ -528,6 +531,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     infers_times: bool = False
     time_zones: TimeZones = TimeZones()
 
+    notice_rules: NoticeRules = NoticeRules()
     note: Callable[[str], None] = _ignore_notice
     report_schema_change: Callable[[str], None] = _ignore_notice
     report_columns: Callable[[Sequence[str], Sequence[str]], None] = _ignore_notice
@@ -600,6 +604,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
 
     internal: InternalContext = InternalContext()  # not part of the public API
     """Internal. The services that only built-in plugins use."""
+
+    def report(self, notice: NoticeText) -> None:
+        """Internal. Built-in plugins use it in place of `warn`. It raises Doubt; see `outcomes`."""
+        self.internal.notice_rules.apply_effect(notice, warn=self.warn, note=self.internal.note)
 
 
 def replace_internal(context: PluginContext, **changes: Any) -> PluginContext:

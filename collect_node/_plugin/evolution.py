@@ -62,7 +62,7 @@ from collect_node._plugin.context import PluginContext
 from collect_node._plugin.data import Batch, Columns, Record
 from collect_node._plugin.duplicate_keys import parses_json_text, report_duplicate_keys
 from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
-from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice
+from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice, as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node._plugin.time_zones import UTC, TableZones, ZoneUse, find_clock_change, needs_conversion
 
@@ -541,9 +541,11 @@ class SchemaEvolution:
         has_dropped_length = column.type == types.TEXT and wanted.type.kind == "text"
         if str(wanted.type) != str(column.type) and not has_dropped_length:
             remedy = "write to a new table" if scope else self._context.refresh
-            self._context.warn(
-                f"column {column.name} stays {column.type}, because `types` applies only to new columns; "
-                f"to make it {named}, {remedy}"
+            self._context.report(
+                as_warning(
+                    f"column {column.name} stays {column.type}, because `types` applies only to new columns; "
+                    f"to make it {named}, {remedy}"
+                )
             )
 
     def _infer_open_fields(self, declared: Schema, columns: Mapping[str, list[Any]]) -> Schema:
@@ -826,9 +828,11 @@ class SchemaEvolution:
         """Report the keys that may share their row with a key of another batch, and return the misfits."""
         gains_time = (earlier_type.kind, column.type.kind) == ("date", "datetime")
         if (gains_time or earlier_type.scale != column.type.scale) and str in map(type, values):
-            self._context.warn(
-                f"the key column {column.name} was widened from {earlier_type} to {column.type}, which changes the "
-                f"spelling of its keys, so two keys may become one; {_KEY_REMEDY}"
+            self._context.report(
+                as_warning(
+                    f"the key column {column.name} was widened from {earlier_type} to {column.type}, which changes the "
+                    f"spelling of its keys, so two keys may become one; {_KEY_REMEDY}"
+                )
             )
         count, misfits = _find_respelled_keys(values, converted, column.type)
         self._count_changed_values(column, RESPELLED_KEY, count)

@@ -20,7 +20,11 @@ NO_PRIMARY_KEY = "has no primary key"
 OTHER_WRITER = "the sink has rows that this task does not know"
 TABLE_STOPPED = "the table is no longer followed"
 WAITING = "another program is in the way"
+MAY_BE_TEMPORARY = "another reading may end the doubt"
+ROWS_PASSED_ON = "the sink has passed the rows on, and would get them again"
 UNLISTED_FILE = "is in the folder and not in the manifest"
+_COMPARED_CAUSES = (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING, MAY_BE_TEMPORARY, ROWS_PASSED_ON)
+"""Programs compare these fixed phrases, so they are never masked."""
 
 BELOW_CURSOR = "not above the cursor"
 OUTSIDE_RANGE = "outside of the range"
@@ -37,6 +41,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     - `table`: the table of the source that it concerns.
     - `column`: a column that the task names, but that does not exist.
     - `cause`: a fixed phrase that says more than the code, such as "changes may be lost".
+    - `notice`: for the codes "doubt" and "gap", the name that `expect.dismiss` takes to accept it.
     - `remedies`: the actions that the text offers, such as "full-refresh", "accept-new" or "accept-sink".
     - `remedy_length`: how many characters at the end of the text are the remedy; 0 if it was not given separately.
     - `host`: the name of the node on which it arose. The mesh sets it, not the plugin.
@@ -54,11 +59,12 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     remedy_length: int = 0
     host: str = ""
     may_be_local: bool = False
+    notice: str = ""
 
     def mask(self, hide: Callable[[str], str]) -> "Fault":
         """Apply to the texts of a plugin what its message gets. Even the name of a table may equal a secret."""
         table, column, cause = (hide(text)[:MAX_NAME_LENGTH] for text in (self.table, self.column, self.cause))
-        if self.cause in (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING):  # programs compare these fixed phrases
+        if self.cause in _COMPARED_CAUSES:
             cause = self.cause
         return msgspec.structs.replace(self, table=table, column=column, cause=cause)
 

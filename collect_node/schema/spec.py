@@ -7,6 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from collect_node._plugin.options import about
+from collect_node._plugin.outcomes import DISMISSIBLE
 
 NAME = Meta(pattern=r"^[a-z0-9-]{1,63}$(?!\n)", title="name")
 Name = Annotated[str, NAME]
@@ -288,7 +289,8 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     dismiss: Annotated[
         str | list[str],
         about(
-            "Ids of warnings about data below the cursor, which are then no longer shown. `rewind` stands for all "
+            "Names of the doubts and gaps that the task accepts, so that they no longer stop a run or make it partial, "
+            "and ids of warnings that are then no longer shown. Each message prints its own. `rewind` stands for all "
             "warnings that the source went back, for a source whose newest rows are often deleted. `rejected` makes "
             "`collect copy` forget the rows that earlier calls have rejected.",
             "rewind-3fa92c",
@@ -296,9 +298,14 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ] = ""
 
     def __post_init__(self) -> None:
-        for name in [self.dismiss] if isinstance(self.dismiss, str) else self.dismiss:
-            if name and not re.fullmatch(r"rewind(-[0-9a-f]{6})?|rejected", name):
-                raise ValueError(f'dismiss has {name[:64]!r}; give the id from the warning, or "rewind" for all')
+        for name in self.dismissed:
+            if name not in DISMISSIBLE and not re.fullmatch(r"rewind(-[0-9a-f]{6})?|rejected", name):
+                raise ValueError(f"dismiss has {name[:64]!r}; give the name or the id that the message has printed")
+
+    @property
+    def dismissed(self) -> list[str]:
+        """The entries of `dismiss`, as a list."""
+        return list(filter(None, [self.dismiss] if isinstance(self.dismiss, str) else self.dismiss))
 
 
 class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

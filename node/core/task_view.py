@@ -340,7 +340,9 @@ class TaskReader:
         if name is None:
             return []
         totals = self._open_shards(name).sum_totals()
-        return [*totals.warnings, *(f"values changed in {reason}" for reason in totals.changed)]
+        error = self.find_run_error()
+        warnings = [text for text in totals.warnings if text != error]  # a gap is both
+        return [*warnings, *(f"values changed in {reason}" for reason in totals.changed)]
 
     def find_last_fault(self) -> Fault | None:
         ended = self._find_last_outcome()
@@ -495,7 +497,7 @@ class TaskReader:
             schema_changes=list(totals.schema_changes),
             notices=totals.notices or {},
             hosts=self._name_nodes(shards.collect_nodes()),
-            warnings=list(totals.warnings),
+            warnings=[text for text in totals.warnings if text != error],  # a gap is both
             notes=list_notes(totals.fields),
             due_at=self._format_due_time(begun.due_ms if begun else None),
         )
@@ -753,7 +755,7 @@ class TaskReader:
 
     def _format_next_run(self) -> str | None:
         task = self.live_task
-        if self.desired.paused:
+        if self.desired.paused or (task.scheduled and task.awaits_user):
             return None
         if task.scheduled:
             return format_timestamp(task.next_run_ms(self.wall_ms))

@@ -117,7 +117,8 @@ def can_queue_in_bulk(spec: TaskSpec) -> bool:
         return False
     if spec.steps or spec.mode != "full" or spec.on_partition != "continue":
         return False
-    if spec.expect != Expectations(records=spec.expect.records):  # only a steward checks the other expectations
+    # Only a steward checks the other expectations.
+    if spec.expect != Expectations(records=spec.expect.records, dismiss=spec.expect.dismiss):
         return False
     if spec.streams or spec.targets or spec.placement != _ANYWHERE:
         return False

@@ -19,6 +19,4 @@ def dismiss_history(spec: TaskSpec) -> TaskSpec:
     """Return the task with the warning about kept rows dismissed, if one of its sinks has `on_delete`."""
     if not any(map(deletes_rows, spec.sink)):
         return spec
-    dismiss = spec.expect.dismiss
-    names = {HISTORY_ID, *([dismiss] if isinstance(dismiss, str) else dismiss)}
-    return replace(spec, expect=replace(spec.expect, dismiss=sorted(names - {""})))
+    return replace(spec, expect=replace(spec.expect, dismiss=sorted({HISTORY_ID, *spec.expect.dismissed})))

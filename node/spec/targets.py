@@ -16,7 +16,7 @@ from collect_node._data.exact_json import to_text
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import InvalidOption, Permanent, Source
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import PluginTable, TaskSpec
+from collect_node.schema.spec import Expectations, PluginTable, TaskSpec
 from node.spec.connections import bind_table, extract_options, find_foreign_recipient
 from node.spec.credentials import has_url_password, list_url_credentials
 from node.spec.problems import suggest_closest_word
@@ -242,7 +242,10 @@ def build_list_spec(spec: TaskSpec) -> TaskSpec:
     """Return a task that reads the list, with the rights of this one. It has no sink."""
     assert spec.targets is not None
     assert spec.targets.source is not None
-    return TaskSpec(source=spec.targets.source, sink=[], name=spec.name, tenant=spec.tenant, isolated=spec.isolated)
+    expect = Expectations(dismiss=spec.expect.dismiss)
+    return TaskSpec(
+        source=spec.targets.source, sink=[], name=spec.name, tenant=spec.tenant, isolated=spec.isolated, expect=expect
+    )
 
 
 def render_task(

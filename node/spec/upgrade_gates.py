@@ -6,6 +6,7 @@ both when `gossip.versions.OLDEST_PROTOCOL` reaches that number.
 
 from collections.abc import Callable, Iterator
 
+from collect_node._plugin.outcomes import DISMISSIBLE
 from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.versions import OLDEST_PROTOCOL
 from node.spec.model import SpecContext
@@ -14,6 +15,8 @@ from node.spec.problems import SpecProblems
 
 def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Add an error for each feature of the task that a member does not know."""
+    if not DISMISSIBLE.keys().isdisjoint(spec.expect.dismissed):
+        require_protocol(10, "/expect/dismiss", context(), problems)
     for pointer, table in _list_plugin_tables(spec):
         store = table.get("s3")
         if isinstance(store, dict) and "addressing_style" in store:

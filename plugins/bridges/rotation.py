@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import PluginContext
 from plugins.shared.concurrency import wait_for_event
 from plugins.shared.options.texts import ValuePath, walk_texts
@@ -101,5 +102,5 @@ class ConfigWatcher:
             text = (
                 f"{context.options.program} has replaced {option}, and the new value is not stored, because {problem}"
             )
-            context.warn(text)
+            context.report(as_warning(text))
             await context.alert(f"{text}. You may have to authorize the connector again", critical=True)

@@ -18,6 +18,7 @@ from collect_node._plugin.copies import CopyContext, Repair, RowSelection, Store
 from collect_node._plugin.data import SinkContent
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.journal import TableChange
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import OptionProblem, PluginUsage
 from collect_node._plugin.outdated import may_have_removed_rows, refuse_outdated_records
 from collect_node._plugin.tables import (
@@ -180,7 +181,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
         elif batch.removes and not self.context.scope and await self._has_foreign_rows(write.name):
             # `removes`: the records are the keys of rows to delete. Rows that others have written are never deleted.
             if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
-                self.context.warn(explain_kept_rows(f"table {write.name!r}"))
+                self.context.report(as_warning(explain_kept_rows(f"table {write.name!r}")))
         else:
             stager = await self._get_stager(write)
 
@@ -269,7 +270,9 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
         await self._preparer.claim_table(write, stored, only_checks=True)
         if stored is not None and stored.feeds:
             problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
-            self.context.warn(f"{problem}, because they are moved and not inserted; make that view refreshable")
+            self.context.report(
+                as_warning(f"{problem}, because they are moved and not inserted; make that view refreshable")
+            )
         stager = TableStager(self._preparer, write, is_mirror=self._is_mirror)
         self._stagers[write.name] = stager
 

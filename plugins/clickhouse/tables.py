@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from collect_node._data import types
 from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import (
     OwnedByTask,
     build_foreign_rows_error,
@@ -206,7 +207,7 @@ class TablePreparer:
         if write.replaces and not write.may_merge:
             raise build_foreign_rows_error(f"table {write.name!r}")
         if write.replaces and self.context.options.on_delete == "delete":
-            self.context.warn(explain_kept_rows(f"table {write.name!r}"))
+            self.context.report(as_warning(explain_kept_rows(f"table {write.name!r}")))
         write.replaces = False
         write.starts_over = False
         self._check_structure(write, stored)
@@ -375,7 +376,7 @@ class TablePreparer:
         # A column with a DEFAULT is filled by the server, so its values need not be anybody's work.
         manual = [field for field in others if field.name not in stored.defaulted]
         if filled := await self._list_filled_columns(stored, manual):
-            self.context.warn(explain_lost_values(f"table {write.name!r}", filled))
+            self.context.report(as_warning(explain_lost_values(f"table {write.name!r}", filled)))
         return []
 
     async def _can_match_rows(self, write: StagedWrite, stored: Table, staged: Sequence[Table]) -> bool:

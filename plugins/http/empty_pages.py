@@ -7,6 +7,7 @@ judges later pages, because only it knows whether the pages before were complete
 import re
 from collections.abc import Sequence
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import Permanent, PluginContext
 from plugins.http.answer import ResponseRule, find_matching_rule
@@ -124,9 +125,12 @@ class EmptyPages:
             self._warn_of_status(response, change)
 
     def _warn_of_status(self, response: HttpResponse, change: StatusChange) -> None:
-        self._context.warn(
-            f"rows may be missing: the response has none, and {change}: {response.excerpt[:80]}; if that is no error, "
-            f'{change.format_rule("ignore")}, and otherwise the action "fail"'
+        self._context.report(
+            as_warning(
+                f"rows may be missing: the response has none, and {change}: {response.excerpt[:80]}; if that is no "
+                "error, "
+                f'{change.format_rule("ignore")}, and otherwise the action "fail"'
+            )
         )
 
     # ---- logins

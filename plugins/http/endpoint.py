@@ -14,6 +14,7 @@ from yarl import URL
 
 from collect_node._data.exact_json import to_text
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from plugins.http.answer import (
     MAX_WAIT_IN_JOB,
@@ -127,8 +128,8 @@ class EndpointReader:
         self._written_links.pop(state.get("url", ""), None)
         if self._classify_page(response, state) == "ignore":
             if reason := self._explain_expected_page(response, state):
-                self._client.context.warn(
-                    f"rows may be missing: the pages ended at an ignored status {response.status}: {reason}"
+                self._client.context.report(
+                    as_warning(f"rows may be missing: the pages ended at an ignored status {response.status}: {reason}")
                 )
             return ApiPage(size=len(response.body))
 
@@ -179,7 +180,7 @@ class EndpointReader:
         choices = self.choices
         taken, following, warnings = choices.paging.advance_page(state, response, content, advice=choices.advice)
         for warning in warnings:
-            self._client.context.warn(warning)
+            self._client.context.report(as_warning(warning))
 
         if following is not None:
             self._remove_own_params(following, response.request, values)

@@ -22,6 +22,7 @@ from collect_node._data.types import Field
 from collect_node._data.values import infer_type
 from collect_node._plugin.evolution import transpose_records
 from collect_node._plugin.hosts import find_addresses
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import (
     Batch,
@@ -254,44 +255,56 @@ class HttpSource(
         remedy = self.context.refresh
         if since.keyed and not remedy.is_whole:  # a single target cannot be reloaded
             remedy = Rerun("reload", remedy.task, at_site=remedy.at_site)
-        self.context.warn(
-            f"the cursor of {since.field!r} lies ahead of the API's clock, so the rows up to that time are left out; "
-            f"to copy them, {remedy}"
+        self.context.report(
+            as_warning(
+                f"the cursor of {since.field!r} lies ahead of the API's clock, so the rows up to that time are left "
+                f"out; to copy them, {remedy}"
+            )
         )
 
     def _warn_of_times(self, selection: TimeFilter) -> None:
         if selection.has_future_records:
-            self.context.warn(
-                f"rows with a time in the future in {selection.field!r} are left out until that time, because they "
-                "would hide the rows before it; to collect them at once, give every sink a key"
+            self.context.report(
+                as_warning(
+                    f"rows with a time in the future in {selection.field!r} are left out until that time, because they "
+                    "would hide the rows before it; to collect them at once, give every sink a key"
+                )
             )
         if selection.is_open_ended and selection.layout and self._sends_unformatted("since"):
-            self.context.warn(
-                f"the API writes {selection.field!r} in the format {selection.layout!r}, but gets {{since}} as a time "
-                "like 2024-01-31T10:00:00Z, so it may leave out rows; add the format that it expects, as in "
-                "{since:%Y-%m-%dT%H:%M:%SZ} or {since:epoch}"
+            self.context.report(
+                as_warning(
+                    f"the API writes {selection.field!r} in the format {selection.layout!r}, but gets {{since}} as a "
+                    "time like 2024-01-31T10:00:00Z, so it may leave out rows; add the format that it expects, as in "
+                    "{since:%Y-%m-%dT%H:%M:%SZ} or {since:epoch}"
+                )
             )
 
     def _warn_of_zone(self, selection: TimeFilter) -> None:
         """Warn if the API may understand the times in the requests differently than they are meant."""
         if self.options.timezone is None and self._local_formats and selection.offset:
             name, form = self._local_formats[0]
-            self.context.warn(
-                f"{{{name}:{form}}} is sent in UTC, but the API or the task has times with the offset "
-                f"{selection.offset}, so rows may be missing; name the API's time zone, for example: "
-                f'{SetOption("source.timezone", "Asia/Shanghai")}. If it expects UTC, state "UTC"'
+            self.context.report(
+                as_warning(
+                    f"{{{name}:{form}}} is sent in UTC, but the API or the task has times with the offset "
+                    f"{selection.offset}, so rows may be missing; name the API's time zone, for example: "
+                    f'{SetOption("source.timezone", "Asia/Shanghai")}. If it expects UTC, state "UTC"'
+                )
             )
         if self.options.timezone is None and any(map(self._sends_in_utc, selection.exceeded_bounds)):
-            self.context.warn(
-                f"the range is sent in UTC, but the API has answered with rows whose {selection.field!r} is outside "
-                "it and has no zone, so rows may be missing; name the zone of these times, for example: "
-                f'{SetOption("source.timezone", "Asia/Shanghai")}. If they are in UTC, state "UTC"'
+            self.context.report(
+                as_warning(
+                    f"the range is sent in UTC, but the API has answered with rows whose {selection.field!r} is "
+                    "outside it and has no zone, so rows may be missing; name the zone of these times, for example: "
+                    f'{SetOption("source.timezone", "Asia/Shanghai")}. If they are in UTC, state "UTC"'
+                )
             )
         if "since" in self._placeholders and 2 * selection.outside > selection.fetched:
-            self.context.warn(
-                f"most rows that the API has sent for {{since}} were dropped, because their {selection.field!r} is "
-                "outside the requested period, so others may be missing; check the name and the format of the "
-                "parameter, whether the API also needs {until}, and the option timezone"
+            self.context.report(
+                as_warning(
+                    f"most rows that the API has sent for {{since}} were dropped, because their {selection.field!r} is "
+                    "outside the requested period, so others may be missing; check the name and the format of the "
+                    "parameter, whether the API also needs {until}, and the option timezone"
+                )
             )
 
     def _sends_in_utc(self, placeholder: str) -> bool:

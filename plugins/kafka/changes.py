@@ -30,6 +30,7 @@ from collect_node._plugin.changes import (
     ChangeStep,
 )
 from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import Idle, InvalidOption, about
 from collect_node._plugin.remedies import Remedy
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Rejected, Schema, Stream
@@ -234,7 +235,9 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
 
         has_had_event = "keyless" in origin
         if not has_had_event and self._changes.starts_over:
-            self.context.warn(f"the topic {self._topic} has no change events yet, so the copy stays as it is")
+            self.context.report(
+                as_warning(f"the topic {self._topic} has no change events yet, so the copy stays as it is")
+            )
         if not has_had_event or not selects(self._topic):
             return {}
         if origin["keyless"]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from collect_node._data import types
 from collect_node._data.times import EPOCH
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Columns, Field, PluginContext, Record, Schema, Type
 
 if TYPE_CHECKING:
@@ -46,9 +47,11 @@ class MetadataFields:
         for name, is_present in present.items():
             if is_present and name not in self.fields.values():
                 plural = "keys" if name == "key" else name
-                self.context.warn(
-                    f"the {plural} of the messages are not copied; to keep them in a field, set "
-                    f'metadata._{name} = "{name}" in the source. Only a first or full run says this'
+                self.context.report(
+                    as_warning(
+                        f"the {plural} of the messages are not copied; to keep them in a field, set "
+                        f'metadata._{name} = "{name}" in the source. Only a first or full run says this'
+                    )
                 )
 
     def extend_schema(self, schema: Schema, records: Sequence[Record]) -> Schema:

@@ -9,6 +9,7 @@ import heapq
 import time
 from typing import TYPE_CHECKING
 
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import PluginContext, Retryable
 from plugins.kafka.connection import RESPONSE_TIMEOUT, KafkaConnection
 from plugins.kafka.offsets import TopicOffsets, explain_expiry, explain_truncation
@@ -218,7 +219,7 @@ class OffsetReader:
         return False
 
     async def _report_gap(self, text: str) -> None:
-        self._context.warn(text)
+        self._context.report(as_warning(text))
         await self._context.alert(text, critical=True)
 
     def _is_merge_blocked(self) -> bool:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from collect_node._plugin.bookmarks import advance_bookmarks
 from collect_node._plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, about
 from collect_node._plugin.runs import build_superseded_error
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
@@ -379,7 +380,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
                 f"the topic {topic} was deleted, and is created again without its earlier messages; to send all rows "
                 f"again, {self.context.refresh}"
             )
-            self.context.warn(text)
+            self.context.report(as_warning(text))
             await self.context.alert(text)
 
     def _warn_of_repeats(self, state: StateTopic) -> None:
@@ -388,7 +389,9 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         published = max([(shard.generation, ""), *_list_published_runs(state)])
         for run, stored in _list_positions(state):
             if stored.records and published < (stored.generation, run) < (shard.generation, shard.run):
-                self.context.warn(f"run {run} has ended early, so the messages that it has sent may be sent again")
+                self.context.report(
+                    as_warning(f"run {run} has ended early, so the messages that it has sent may be sent again")
+                )
 
     def _require_current_run(self, *, has_begun: bool) -> None:
         """Raise Permanent if the messages of this run would repeat others, or follow newer versions of their rows."""

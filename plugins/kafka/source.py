@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, about
 from collect_node._plugin.system import CHANGE_EVENTS_CODE
 from collect_node.plugin import (
@@ -143,7 +144,9 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
                         code=CHANGE_EVENTS_CODE,
                         remedy='to mirror their table, set plugin = "kafka-changes" in place of detect_changes',
                     )
-                self.context.warn(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
+                self.context.report(
+                    as_warning(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
+                )
 
     async def list_streams(self) -> list[str]:
         if self.options.topic:
@@ -250,7 +253,9 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
                 position = replace(end, offsets=reader.offsets).to_json()
                 batch.end = position
                 if batch.dropped and request.needs_order:
-                    self.context.warn(f"the tombstones of {end.topic} delete no rows, because they have no fields")
+                    self.context.report(
+                        as_warning(f"the tombstones of {end.topic} delete no rows, because they have no fields")
+                    )
                 yield batch
 
     async def _build_batch(self, messages: "list[Message]", decoder: MessageDecoder, batch: Batch) -> Batch:
@@ -290,7 +295,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         except (CollectError, TimeoutError) as error:
             text = f"Kafka's tools do not show the lag of the group {self._group}: {str(error) or 'no answer'}"
             if self.options.group and isinstance(error, Permanent):
-                self.context.warn(text)
+                self.context.report(as_warning(text))
             else:
                 self.context.log(text)
 

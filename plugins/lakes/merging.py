@@ -16,6 +16,7 @@ import pyarrow.compute as pc
 from collect_node._data import arrow, types
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import build_same_column_error
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import DELETED_AT, check_added_values, explain_lost_values
 from collect_node.grouping import group_by
 from collect_node.plugin import Field, Permanent, Schema, Type
@@ -302,7 +303,7 @@ class TableEdit:
             if pc.count_distinct(keys).as_py() == len(keys):
                 return key
 
-        self._table.context.warn(explain_lost_values(f"the table {self._table.options.path}", filled))
+        self._table.context.report(as_warning(explain_lost_values(f"the table {self._table.options.path}", filled)))
         return ()
 
     def _widen_other_files(self) -> None:

@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import (
     Publication,
@@ -204,7 +205,7 @@ class TablePublisher:
                 except Permanent as error:
                     if is_required:
                         raise
-                    self.get_table(name).context.warn(f"the last changes cannot be committed: {error}")
+                    self.get_table(name).context.report(as_warning(f"the last changes cannot be committed: {error}"))
             return state
 
         self.folder.state.update(make_pending)
@@ -494,7 +495,7 @@ def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> Pending
     """Return a commit that only upserts. Raises Permanent for a mirror, and for rows without a key."""
     if commit.staged.key and not commit.continues:
         if commit.on_delete != "keep":
-            table.context.warn(explain_kept_rows(f"the table {table.options.path}"))
+            table.context.report(as_warning(explain_kept_rows(f"the table {table.options.path}")))
         files = [file for file in commit.staged.files if file not in TRUNCATION.files]
         return replace(commit, replaces=False, staged=replace(commit.staged, files=files))
     raise build_foreign_rows_error(f"the table {table.options.path}")

@@ -20,6 +20,7 @@ from collect_node._plugin.changes import CHANGE, CHANGED_AT, ChangeStep
 from collect_node._plugin.context import WriteReport
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import SinkContent
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.outdated import may_have_removed_rows
 from collect_node._plugin.runs import is_same_position, require_current_run
 from collect_node._plugin.tables import (
@@ -221,9 +222,11 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             if report.wait != self._wait:
                 self.context.log(report.wait)
             if pacing.compute_wait(state.tables[name], options) > pacing.MAX_WAIT_SECONDS:
-                self.context.warn(
-                    f"{label} exceeds rewrite_gb_per_day even with one commit an hour; to keep fewer old files, lower "
-                    "retention_days, or run the task on a schedule"
+                self.context.report(
+                    as_warning(
+                        f"{label} exceeds rewrite_gb_per_day even with one commit an hour; to keep fewer old files, "
+                        "lower retention_days, or run the task on a schedule"
+                    )
                 )
 
         self._wait = report.wait
@@ -357,7 +360,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         if record.is_owned and not await self._run(self._publisher.folder.list_other_writers):
             return True
         if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
-            self.context.warn(explain_kept_rows(f"the table {self.options.path}"))
+            self.context.report(as_warning(explain_kept_rows(f"the table {self.options.path}")))
         return False
 
     async def _apply_action(self, name: str, step: ChangeStep) -> None:
@@ -513,7 +516,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 state = await self._run(self._publisher.release_changes, waiting)
                 await self._run(self._report_writes, state, self._publisher)
             except CollectError as error:
-                self.context.warn(f"the last changes are not in the tables yet, and the next run commits them: {error}")
+                self.context.report(
+                    as_warning(f"the last changes are not in the tables yet, and the next run commits them: {error}")
+                )
 
         for table in self._tables.values():  # otherwise its folder would stay open until a garbage collection
             table.store.close()

@@ -14,6 +14,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
 from collect_node._plugin.context import Scope
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import rank_run, require_current_run
 from collect_node._plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
@@ -184,7 +185,9 @@ class SeenKeys:
                 return
             overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
             if (await self._keys.delete_many(overwritten)).deleted_count:
-                context.warn(explain_kept_rows(f"the collection {self._collection.name!r}", has_active_writer=True))
+                context.report(
+                    as_warning(explain_kept_rows(f"the collection {self._collection.name!r}", has_active_writer=True))
+                )
 
             unseen = {**self._owner, "run": {"$ne": run.run}}
             await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")
@@ -201,10 +204,12 @@ class SeenKeys:
         if not (run.complete and await tasks.find_one(task)):
             return
         if (kept := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            context.warn(
-                f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run did "
-                "not copy, because an upsert into MongoDB does not remove them when it starts over; delete them "
-                f"yourself, or, if nothing else writes there, empty the collection and {context.refresh}"
+            context.report(
+                as_warning(
+                    f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run "
+                    "did not copy, because an upsert into MongoDB does not remove them when it starts over; delete "
+                    f"them yourself, or, if nothing else writes there, empty the collection and {context.refresh}"
+                )
             )
         await tasks.update_one(task, {"$unset": {"refresh": ""}})
         if on_delete == "keep" and not await self.is_always_tracked():
@@ -220,7 +225,9 @@ class SeenKeys:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
             is_shared = await is_collection_shared(self._collection, run.task)
             remedy = "" if is_shared else f"empty the collection and {context.refresh}"
-            context.warn(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
+            context.report(
+                as_warning(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
+            )
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:
         """Delete or mark the documents whose keys match `unseen`. If a newer run has begun, it is left to that run."""

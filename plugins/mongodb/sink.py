@@ -30,6 +30,7 @@ from collect_node._plugin.bookmarks import occurs_in_bookmarks
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import SinkContent
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about
 from collect_node._plugin.runs import (
     encode_position,
@@ -256,7 +257,7 @@ class MongoSink(
             )
             if is_shared:  # the documents may be another writer's, so they stay
                 if not batch.is_only_version or await self._upserts.may_have_keys(upserts):
-                    self.context.warn(explain_kept_rows(f"the collection {self._collection.name!r}"))
+                    self.context.report(as_warning(explain_kept_rows(f"the collection {self._collection.name!r}")))
                 return
             removals = await self._upserts.build_removals([upsert.key for upsert in upserts], is_soft=is_soft)
             await verify.record_deletions(self._collection, 0 if is_soft else len(removals))

@@ -26,6 +26,7 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node._plugin.context import Scope
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import (
     Publication,
@@ -198,7 +199,7 @@ async def _plan_kept_values(collection: Collection, run: RunSummary, plugin: Plu
     # Values are carried over only by a unique field that the new records have, and not in a collection that scopes
     # (such as sites) share.
     if key is None or plugin.scope:
-        plugin.warn(explain_lost_values(f"the collection {collection.name!r}", others))
+        plugin.report(as_warning(explain_lost_values(f"the collection {collection.name!r}", others)))
         return []
     old_values = {"$ifNull": [select_fields(others, {"$arrayElemAt": ["$old", 0]}), {}]}
     return [

@@ -11,6 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.functions import InvalidFunction, describe_exception
 from collect_node._plugin.local_faults import may_be_local
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import AnySecret, InvalidOption, about
 from collect_node.plugin import (
     Batch,
@@ -135,7 +136,7 @@ class PythonSource(Source[PythonSourceOptions]):
             except RowsDiffer as error:
                 if context.request.mode == "full":  # the next run starts over; an incremental one would continue here
                     raise
-                self.context.warn(f"up to {checkpoint.rows:,} rows are stored twice, because {error}")
+                self.context.report(as_warning(f"up to {checkpoint.rows:,} rows are stored twice, because {error}"))
                 checkpoint.rows = 0
 
     @contextlib.asynccontextmanager

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 
 import msgspec
 
+from collect_node._plugin.notices import as_note, as_warning
 from collect_node._plugin.options import Idle, about
 from collect_node.plugin import (
     Batch,
@@ -256,9 +257,11 @@ class RabbitSource(Source[RabbitSourceOptions]):
                     raise error
         except CollectError as failure:
             return str(failure)
-        self.context.internal.note(
-            "a message was moved to the end of the queue, because RabbitMQ would have dropped it after further failed "
-            "attempts"
+        self.context.report(
+            as_note(
+                "a message was moved to the end of the queue, because RabbitMQ would have dropped it after further "
+                "failed attempts"
+            )
         )
         return ""
 
@@ -275,7 +278,9 @@ class RabbitSource(Source[RabbitSourceOptions]):
         if isinstance(item, Rejected):
             return item
         if len(message.body) > MAX_LETTER_BODY:
-            self.context.warn(f"{reason}; it is too large for a dead letter, so it goes to the sinks; check its row")
+            self.context.report(
+                as_warning(f"{reason}; it is too large for a dead letter, so it goes to the sinks; check its row")
+            )
             return item
         return Rejected(item, reason, code="delivery-limit")
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import Idle, about
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
 from plugins.redis.connection import (
@@ -80,9 +81,11 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             current = _StreamPosition(*checkpoint) if checkpoint else start
 
             if _parse_id(last.id) < _parse_id(current.id):  # deleting entries never lowers the last id
-                self.context.warn(
-                    "the source went back: the stream was restored or created anew, and its entries up to the id "
-                    f"{current.id} are missed; to copy all entries again, {self.context.refresh}"
+                self.context.report(
+                    as_warning(
+                        "the source went back: the stream was restored or created anew, and its entries up to the id "
+                        f"{current.id} are missed; to copy all entries again, {self.context.refresh}"
+                    )
                 )
 
             # An empty batch stores where a first run begins, or reports the entries that were removed since the last.
@@ -120,9 +123,11 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
         if "entries-added" not in info:  # before version 7
             first_id = _parse_id(decode_value(info["first-entry"][0])) if info["first-entry"] else last_id
             if [0, 0] < _parse_id(start.id) < first_id:
-                self.context.warn(
-                    "the stream was trimmed past the last entry that was read, so entries may be missing; keep more "
-                    "entries, or use Redis 7, which counts them"
+                self.context.report(
+                    as_warning(
+                        "the stream was trimmed past the last entry that was read, so entries may be missing; keep "
+                        "more entries, or use Redis 7, which counts them"
+                    )
                 )
         elif len(records) < limit and _parse_id(start.id) <= last_id:  # all that is left up to `last_id` has been read
             read = sum(_parse_id(decode_value(name)) <= last_id for name, _ in entries)

@@ -9,6 +9,7 @@ from typing import Annotated
 from msgspec.structs import force_setattr, replace
 
 from collect_node._plugin.context import Network
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import (
     NEEDS_SECRET,
     InvalidOption,
@@ -229,7 +230,7 @@ async def connect_database(
     else:
         db = await _open_connection(settings, context.network)
     if db.version_warning:
-        context.warn(db.version_warning)
+        context.report(as_warning(db.version_warning))
     return db
 
 

@@ -16,6 +16,7 @@ import sqlalchemy as sa
 from collect_node._data.exact_json import to_json
 from collect_node._data.values import to_json_value
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Since
 from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.shared.tables.names import INTERNAL_PREFIX
@@ -106,9 +107,11 @@ class TableReader:
     def _warn_of_lost_digits(self) -> None:
         names = ", ".join(repr(column.name) for column in self._table.c if may_lose_digits(column, self._db.dialect))
         if names:
-            self._context.warn(
-                f"times are read to the microsecond, so any further digits in {names} of {self._name!r} are lost; to "
-                "keep them, read a view that converts these columns to text"
+            self._context.report(
+                as_warning(
+                    f"times are read to the microsecond, so any further digits in {names} of {self._name!r} are lost; "
+                    "to keep them, read a view that converts these columns to text"
+                )
             )
 
     def open_cursor(self, since: Since) -> TableCursor:
@@ -133,7 +136,9 @@ class TableReader:
             last = [build_loader(self._fields[name].type)(context.resume["after"][name]) for name in self.schema.key]
             query = query.where(select_after(key, last))
             if since is None:
-                self._context.warn(f"the reading of {self._name!r} was resumed, so its rows are not of one moment")
+                self._context.report(
+                    as_warning(f"the reading of {self._name!r} was resumed, so its rows are not of one moment")
+                )
         return query
 
     def read_batches(self, context: CollectContext) -> Generator[Batch, None, None]:

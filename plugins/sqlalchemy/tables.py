@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from collect_node._data.values import build_converter
 from collect_node._plugin.copies import BATCH_BYTES
 from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import (
     merge_fields,
 )
@@ -250,7 +251,9 @@ class DestinationTable:
         own.columns = wanted.columns
         own.key = wanted.key
         own.step = "create"
-        self._context.warn(f"table {self.name!r} was created again with new columns; restore its grants and triggers")
+        self._context.report(
+            as_warning(f"table {self.name!r} was created again with new columns; restore its grants and triggers")
+        )
 
     def _continue_creation(self, fields: list[Field], key: Sequence[str]) -> None:
         own = self.own

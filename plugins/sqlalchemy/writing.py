@@ -21,6 +21,7 @@ from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_k
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.evolution import SchemaEvolution
 from collect_node._plugin.journal import RunEntry, TableChange
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import (
     STREAM_PLACEHOLDER,
     build_foreign_rows_error,
@@ -126,7 +127,7 @@ class Writer:
         elif batch.removes and self._is_shared(name):
             # Rows of a shared table stay. If the run writes no row with these keys, warn only if the table has one.
             if not batch.is_only_version or self._may_have_keys(batch):
-                self._context.warn(explain_kept_rows(f"table {name!r}"))
+                self._context.report(as_warning(explain_kept_rows(f"table {name!r}")))
         elif batch.records or batch.schema.fields:
             self._writes.append(self.convert_batch(batch))
 
@@ -565,7 +566,7 @@ class Writer:
         if not is_remade and self._choose_merge_key(table, task, change):
             return
         if filled := table.list_user_values(task, self._store.read_chunks(change.rows)):
-            self._context.warn(explain_lost_values(f"table {table.name!r}", filled))
+            self._context.report(as_warning(explain_lost_values(f"table {table.name!r}", filled)))
 
     def _delete_replaced_rows(
         self, state: DestinationState, task: str, table: DestinationTable, change: TableChange[int]
@@ -634,7 +635,7 @@ class Writer:
             if change.may_merge and change.replaces and table.is_foreign(run.task):
                 change.replaces = False
                 if self._options.on_delete == "delete":
-                    self._context.warn(explain_kept_rows(f"table {table.name!r}"))
+                    self._context.report(as_warning(explain_kept_rows(f"table {table.name!r}")))
             if change.replaces:
                 self._require_ownership(table, run.task)
                 with self._report_lost_values(table, run.task, change, starts_over=change.starts_over):

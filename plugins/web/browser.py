@@ -21,6 +21,7 @@ from yarl import URL
 
 from collect_node._plugin.errors import PROXY_FAILED
 from collect_node._plugin.faults import LOCAL_FAULT
+from collect_node._plugin.notices import as_warning
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.options.masking import mask_text
@@ -152,7 +153,7 @@ class Browser:
     def warn_once(self, kind: str, text: str) -> None:
         if kind not in self._warnings:
             self._warnings.add(kind)
-            self.client.context.warn(text)
+            self.client.context.report(as_warning(text))
 
     @contextlib.asynccontextmanager
     async def _open_tab(self, client: SiteClient, response: SiteResponse, *, stays: bool) -> AsyncIterator["_Tab"]:

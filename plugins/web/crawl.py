@@ -31,6 +31,7 @@ from cachetools import FIFOCache
 from collect_node._plugin.context import NO_CACHE
 from collect_node._plugin.data import SelectorMatches
 from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SET_KEY, SetOption
 from collect_node.plugin import (
     Batch,
@@ -333,7 +334,9 @@ class _Crawl:
         has_only_seeds = len(self._frontier.known) == len(self._seeds)
         could_go_on = options.depth is None and len(self._seeds) < options.max_pages
         if options.follow and has_only_seeds and could_go_on:
-            self._context.warn(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
+            self._context.report(
+                as_warning(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
+            )
 
     async def _restore_state(self, context: CollectContext) -> None:
         self._history = CrawlHistory(self._cache, context)
@@ -467,9 +470,11 @@ class _Crawl:
         self._pending.dropped.append(Dropped(reason, example=key, expected=True))
         if differs:
             stream = f"{self._options.stream}: " if self._options.stream else ""
-            self._context.warn(
-                f"{stream}items were left out that have the same {', '.join(choose_key(self._options))} as an earlier "
-                f"one, but other values; to keep them, {SET_KEY} to fields that tell them apart"
+            self._context.report(
+                as_warning(
+                    f"{stream}items were left out that have the same {', '.join(choose_key(self._options))} as an "
+                    f"earlier one, but other values; to keep them, {SET_KEY} to fields that tell them apart"
+                )
             )
 
     async def _read_detail(self, entry: _ItemEntry) -> Record | Dropped | CollectError:
@@ -604,7 +609,9 @@ class _Crawl:
         self._follow_links(visit, page)
         self._pending.dropped.append(Dropped("the page says noindex", example=visit.url))
         if page.items:
-            self._context.warn("the items of pages that say noindex are left out; robots = false collects them")
+            self._context.report(
+                as_warning("the items of pages that say noindex are left out; robots = false collects them")
+            )
         self._frontier.set_result(visit.url, CrawlResult("failed", "the page says noindex"))
 
     def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
@@ -695,9 +702,11 @@ class _Crawl:
             if url not in frontier.known and within(url):
                 if endless and _NUMBER.sub("0", url) == endless:
                     self._pending.dropped.append(Dropped("links of an endless list", example=url, expected=True))
-                    self._context.warn(
-                        f"a list was not followed further after {MAX_BARREN_PAGES} pages without new items; "
-                        "if it goes on, add a later page to urls"
+                    self._context.report(
+                        as_warning(
+                            f"a list was not followed further after {MAX_BARREN_PAGES} pages without new items; "
+                            "if it goes on, add a later page to urls"
+                        )
                     )
                     continue
                 if len(frontier.known) >= options.max_pages:

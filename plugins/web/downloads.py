@@ -20,6 +20,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node._plugin.errors import PROXY_FAILED
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
@@ -145,8 +146,10 @@ class Downloader:
             return Rejected(url, f"download: {error}", "download")
         if error is not None and not self._has_unchecked_file:
             self._has_unchecked_file = True
-            self._client.context.warn(
-                f"stored files such as {name} were kept, but may be out of date: {error}; the next run asks again"
+            self._client.context.report(
+                as_warning(
+                    f"stored files such as {name} were kept, but may be out of date: {error}; the next run asks again"
+                )
             )
         self._paths[link] = f"{self._options.path.rstrip('/')}/{name}"
         return None
@@ -218,7 +221,9 @@ class Downloader:
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
         if response.body and not path.endswith((".htm", ".html")) and not (stored or self._has_warned):
             self._has_warned = True
-            self._client.context.warn(f"downloads such as {url} are web pages, perhaps with an error message")
+            self._client.context.report(
+                as_warning(f"downloads such as {url} are web pages, perhaps with an error message")
+            )
         return response
 
     async def _copy_body(

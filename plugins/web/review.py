@@ -7,6 +7,7 @@ from typing import NoReturn
 
 import msgspec
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, PluginContext
@@ -89,9 +90,12 @@ class CrawlReview:
         for key in sorted(uncertain):
             self._frontier.set_item(key, msgspec.structs.replace(self._vanished[key], status="missed"))
         if uncertain and self._options.report_deleted:
-            self._context.warn(
-                f"not reported as deleted, because the crawl may be incomplete: {format_count(len(uncertain), 'item')} "
-                f"that it did not find, for example on {self._vanished[min(uncertain)].page}"
+            self._context.report(
+                as_warning(
+                    "not reported as deleted, because the crawl may be incomplete: "
+                    f"{format_count(len(uncertain), 'item')} that it did not find, for example on "
+                    f"{self._vanished[min(uncertain)].page}"
+                )
             )
         return [key for key in self._vanished if key not in uncertain] if self._options.report_deleted else []
 
@@ -130,11 +134,15 @@ class CrawlReview:
         stream = f"{self._options.stream}: " if self._options.stream else ""
         if not self._frontier.items and (self._selector or self._options.store):
             pages = format_count(len(self._frontier.results), "page")
-            self._context.warn(f"{stream}{self._describe_selector()} finds nothing in {pages}; see {_PREVIEW}")
+            self._context.report(
+                as_warning(f"{stream}{self._describe_selector()} finds nothing in {pages}; see {_PREVIEW}")
+            )
         if names := self._recorder.list_empty_fields():
-            self._context.warn(f"{stream}no row has a value for {', '.join(names)}; see {_PREVIEW}")
+            self._context.report(as_warning(f"{stream}no row has a value for {', '.join(names)}; see {_PREVIEW}"))
         if self._history.results is None and self._recorder.is_incremental:
-            self._context.warn(f"{stream}the last crawl is no longer known, so every item was collected again")
+            self._context.report(
+                as_warning(f"{stream}the last crawl is no longer known, so every item was collected again")
+            )
 
     async def _count_lost_pages(self, seeds: Sequence[str]) -> CrawlLosses:
         before = self._history.results

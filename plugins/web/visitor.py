@@ -12,6 +12,7 @@ import msgspec
 
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.errors import PROXY_FAILED
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers, update_conditional_headers
@@ -80,7 +81,7 @@ class PageFetcher:
         self._parameters = ParameterFilter(options, context.warn)
         self.extractor = Extractor(options)
         if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
-            context.warn(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}")
+            context.report(as_warning(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}"))
         self.encodings = EncodingReport(context)
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 

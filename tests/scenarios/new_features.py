@@ -23,6 +23,7 @@ class NewFeature(NamedTuple):
 NEW_FEATURES = [
     NewFeature("/source/s3/addressing_style", {"source": PATH_STYLE}),
     NewFeature("/sink/s3/addressing_style", {"sink": PATH_STYLE}),
+    NewFeature("/expect/dismiss", {"expect": {"dismiss": "missing-pages"}}),
 ]
 OLD_FEATURES = [
     {"source": BUCKET},

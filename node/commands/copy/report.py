@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Self
 
 from collect_node._plugin.faults import BELOW_CURSOR, CHANGED_LATER, OUTSIDE_RANGE
+from collect_node._plugin.outcomes import GAP
 from collect_node.plurals import format_count
-from collect_node.schema.copy import CopiedTable, CopyResult
+from collect_node.schema.copy import CopiedTable, CopyFailure, CopyResult
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.base.systems import find_table_option
 from node.commands.copy.files import shorten_paths
@@ -200,6 +201,8 @@ def add_run(
     result.rows = sum(table.rows for table in result.tables)
     result.dead_letters = sum(table.dead_letters for table in result.tables)
 
+    if task.run.error and task.run.error_code == GAP:
+        result.error = CopyFailure(code=GAP, message=format_message(task.run.error), fault=task.run.fault)
     _add_warnings(result, task, only)
     result.notes += [text for text in task.run.notes if text not in result.notes]
     if task.run.records.dead:

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from collect_node._plugin.errors import NOT_ADMITTED, PROXY_FAILED, READ_ONLY
+from collect_node._plugin.outcomes import GAP
 from collect_node.schema.tasks import ErrorEntry, Task
 from node.base.systems import find_table_option
 from node.commands.copy.call import INSPECT_ATTEMPTS, CopyCall
@@ -36,8 +37,8 @@ def find_error_code(task: Task, reader: TaskReader, errors: Sequence[ErrorEntry]
     """Return the code of the error with which the task's run has ended, or "" if it has none."""
     if have_steps_failed(reader):
         return STEP_FAILED
-    has_failed = task.run is None or task.run.error or task.state not in ("succeeded", "partial")
-    if not has_failed:
+    # A run with a gap has published its rows, so the next call has nothing to repair.
+    if task.run and task.state in ("succeeded", "partial") and (not task.run.error or task.run.error_code == GAP):
         return ""
     return next((error.code for error in errors if error.code), "failed")
 

@@ -15,6 +15,7 @@ from node.commands.copy.old_state import keep_stored_retry
 from node.commands.copy.reconcile import list_accepted_names
 from node.commands.copy.start_plan import CopyStart
 from node.core.scheduling.bound_names import collect_bound_names
+from node.core.scheduling.task import has_passed_on_doubted_rows
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.restoring import summarize_streams
@@ -84,6 +85,9 @@ class RunStarter:
         call = self._call
         writes_log = call.is_incremental and any(sink.is_log for sink in call.list_sinks())
         cannot_repeat_rows = call.reads_offsets or (writes_log and len(call.streams) == 1)
+        last = call.node.open_task().live_task.find_last_load()
+        if call.is_incremental and last is not None and has_passed_on_doubted_rows(last):
+            return True
         return cannot_repeat_rows and call.node.open_task().describe_task().state == "failed"
 
     async def _restore_task(self) -> None:

@@ -72,7 +72,7 @@ NO_SINK_NODE = "none"
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
 FAILED_TARGETS = "failed-targets"
-"""The error code of a run whose combined result was not published, because too many of its targets have failed."""
+"""The error code of a run whose combined result was not published, because of its failed targets."""
 SNAPSHOT_LOST = "snapshot-lost"
 """The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 
@@ -303,6 +303,7 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         had_records: Whether an earlier run may have published records. It is meaningful only if `records` is 0.
         related: The jobs of other streams that must be published together with this one.
         selectors: The selectors that the shards have tried and matched on a list of web pages; see `run_notes`.
+        doubt: For targets that form one result, the error of a target that a doubt has stopped.
 
     """
 
@@ -315,6 +316,7 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     had_records: bool = False
     related: "tuple[Job, ...]" = ()
     selectors: Fields = {}
+    doubt: str = ""
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True):

@@ -1,4 +1,4 @@
-"""Starts a run again if it has lost a snapshot which it requires, or cannot keep one definition of its task.
+"""Starts a run again after the loss of its snapshot, a doubt that may be temporary, or a conflict of definitions.
 
 The run ends as cancelled, and its fact asks for a successor. That is an ordinary new run, so the sinks discard what the
 first one has staged. Its id follows from the id of the first one: it sorts directly after it, and has the same last
@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import MAY_BE_TEMPORARY
 from node.core.protocol.jobs import SNAPSHOT_LOST
 from node.core.scheduling.run import LiveRun
 from state import merge
@@ -49,14 +50,21 @@ def collect_fingerprints(run: RunFacts) -> set[str]:
 
 
 def should_restart_run(run: LiveRun) -> bool:
-    """Check whether a failed run should be replaced by a new one, because it has lost the snapshot of its source.
+    """Check whether a failed run should be replaced by a new one.
 
-    It is not after `MAX_RESTARTS`, or if it has already appended a whole table, which the new run would append again.
+    That is so up to `MAX_RESTARTS` times if it has lost the snapshot of its source, and once if another reading may end
+    its doubt. It is not if the run has already appended a whole table, which the new run would append again.
     """
-    is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in run.list_failed_shards())
-    published = run.stream_runs.list_published_streams() if is_lost and run.stream_runs else ()
-    appended = any(stream.mode == "full" and sink.mode == "append" for stream in published for sink in stream.sinks)
-    return is_lost and not appended and count_restarts(run.name) < MAX_RESTARTS
+    failed = run.list_failed_shards()
+    restarts = count_restarts(run.name)
+    is_lost = any(shard.code == SNAPSHOT_LOST and shard.plan.restarts for shard in failed) and restarts < MAX_RESTARTS
+    is_doubted = any(shard.fault and shard.fault.cause == MAY_BE_TEMPORARY for shard in failed) and not restarts
+    if run.published and not run.stream_runs:  # the other parts of its range are covered now
+        is_doubted = False
+    if not (is_lost or is_doubted):
+        return False
+    published = run.stream_runs.list_published_streams() if run.stream_runs else ()
+    return not any(stream.mode == "full" and sink.mode == "append" for stream in published for sink in stream.sinks)
 
 
 def find_successor(facts: TaskFacts, run: str) -> str:

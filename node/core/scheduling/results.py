@@ -10,7 +10,7 @@ import msgspec
 
 from collect_node._data.ordering import advance_cursor, merge_reported
 from collect_node._plugin.faults import Fault, name_host
-from collect_node._plugin.notices import merge_notices
+from collect_node._plugin.notices import list_gaps, merge_notices
 from collect_node._plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from gossip.identity import NodeId
@@ -51,7 +51,7 @@ from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.shards import OPEN_STATES, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
-from node.core.scheduling.task import LiveTask, TaskKey
+from node.core.scheduling.task import AWAITS_USER, LiveTask, TaskKey, has_passed_on_doubted_rows
 from node.spec.diff_tasks import is_diff_task_name
 from node.spec.targets import is_failed_entry
 from sharding.ids import parse_task_id, parse_task_indices
@@ -372,6 +372,10 @@ class ResultRecorder:
             notices,
         )
 
+        if len(list_gaps(notices)) > len(list_gaps(before.notices)):  # the next steward must know of it
+            self._next_progress = -math.inf
+            self._progressed[task.id] = task
+
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
         if not is_diff_task_name(task.submission.name):
@@ -678,8 +682,14 @@ class ResultRecorder:
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "", restart: bool = False) -> None:
         """End the run. If it has published everything and the task has steps, begin those instead.
 
+        A run with a gap ends as "partial", with the gap as its error. So neither its steps nor `after` build on it.
         With `restart`, a new run takes its place, for the reason in `error`.
         """
+        gap_fault = None
+        if state in GOOD_STATES and not error and (gap := run.find_gap()):
+            state = "partial"
+            error, gap_fault = gap
+
         # A run that is "partial" without an error only has dead letters.
         has_failed = state in ("failed", "partial") and bool(error)
         restarts = restart or (has_failed and should_restart_run(run))
@@ -699,6 +709,10 @@ class ResultRecorder:
                 return
 
         fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, error=error)
+        if gap_fault:
+            fact = msgspec.structs.replace(fact, error_code=gap_fault.code, fault=gap_fault)
+        elif task.recurring and has_passed_on_doubted_rows(fact):
+            fact = msgspec.structs.replace(fact, error=f"{error}. {AWAITS_USER}")
         if restarts:
             fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=model.RESTARTED)
         self.scheduler.queue_run_fact(task, FactKind.RUN, run.name, fact)

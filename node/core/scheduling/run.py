@@ -5,7 +5,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node._plugin.faults import Fault
-from collect_node._plugin.notices import Notices
+from collect_node._plugin.notices import Notices, list_gaps
+from collect_node._plugin.outcomes import GAP
 from collect_node.plugin import Since
 from node.core.forecast.streams import trim_profiles
 from node.core.protocol.jobs import JobKey, JobKind, PlannedReport, explain_missing_cursor, explain_unusable_run
@@ -392,6 +393,15 @@ class LiveRun:
 
     def _find_error_code(self) -> str:
         return next((job.code for job in (self.step, *self.list_failed_shards()) if job.code), "")
+
+    def find_gap(self) -> tuple[str, Fault] | None:
+        """Return the text and the fault of the first gap in the run's rows that the task does not accept, or None."""
+        notices = self.shards.sum_totals().notices or {}
+        for text in list_gaps(notices):
+            notice = notices[text]
+            if notice.kind not in self.effective.spec.expect.dismissed:
+                return text, Fault(code=GAP, notice=notice.kind, table=notice.table)
+        return None
 
     def find_fault(self) -> Fault | None:
         """Return the `Fault` of the run's error, from `step`, a failed shard, a stream's plan or a target; or None."""

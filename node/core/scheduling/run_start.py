@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import json, structs
 
 from collect_node._data import ordering
+from collect_node._plugin.outcomes import DOUBT
 from collect_node.plugin import Range, ShardPlan
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
@@ -28,6 +29,7 @@ from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (
     count_passed_transforms,
+    get_stored_letters,
     list_letter_runs,
     list_letter_types,
     list_replay_records,
@@ -49,7 +51,7 @@ from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states, has_separate_streams
 from node.core.scheduling.streams import RunStreams
-from node.core.scheduling.task import LiveTask
+from node.core.scheduling.task import LiveTask, has_passed_on_doubted_rows
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
@@ -265,7 +267,8 @@ def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun
 
     - the source delivers each record only once, as a queue does: only a later run can publish what was committed;
     - the source `ReadsOffsets`: the committed records may have expired there;
-    - a sink `is_log`: it would get the committed records a second time.
+    - a sink `is_log`: it would get the committed records a second time;
+    - a doubt has stopped it, and a sink has passed its rows on. Otherwise each run would send them again.
     """
     if run.request.origin and not _is_retry_obsolete(task, run):
         return run.request.origin
@@ -273,12 +276,14 @@ def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun
     spec = run.effective.spec
     reads_offsets = scheduler.reads_offsets(spec.source["plugin"])
     may_not_read_again = run.resumes_by_position or reads_offsets
-    if spec.mode != "incremental" or not (may_not_read_again or scheduler.writes_log(spec.sink)):
+    if spec.mode != "incremental":
         return ""
 
     last = next((name for name in task.iter_load_names() if name < run.name), "")
     fact = merge.find_run_fact(task.facts, last)
     if fact is None or not _is_load_unfinished(task, fact, run.generation):
+        return ""
+    if not (may_not_read_again or scheduler.writes_log(spec.sink) or has_passed_on_doubted_rows(fact)):
         return ""
     if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last]) or _can_continue_streams(task, run, last)):
         return ""
@@ -312,13 +317,16 @@ def _has_plan_for_one_stream(run: RunFacts) -> bool:
 def _can_continue_streams(task: LiveTask, run: LiveRun, last: str) -> bool:
     """Check whether `run` can continue `last`, a run of several streams, with its plan.
 
-    The user must have cancelled that run alone, not the whole task. All its streams must have been planned, the task
-    must be unchanged, and `run` must refresh no stream.
+    The user must have cancelled that run alone, not the whole task, or a doubt must have stopped it after a sink had
+    passed its rows on. All its streams must have been planned, the task must be unchanged, and `run` must refresh no
+    stream.
     """
     facts = task.facts.runs[last]
     fact = merge.pick_run_fact(facts.facts)
     plan = merge.pick_plan(facts)
-    if last not in task.desired.abandoned or fact is None or plan is None or not plan.shards:
+    if fact is None or plan is None or not plan.shards:
+        return False
+    if not (last in task.desired.abandoned or has_passed_on_doubted_rows(fact)):
         return False
 
     was_edited = fact.revision != run.effective.revision or fact.fingerprint != run.fingerprint
@@ -703,7 +711,14 @@ def _sum_shard_results(task: LiveTask, run: LiveRun) -> ShardResults:
         skipped=totals.skipped,
         had_records=not totals.written and _has_published_records(task),
         selectors=select_selectors(totals.fields),
+        doubt=_find_target_doubt(task, run) if run.effective.spec.has_one_result else "",
     )
+
+
+def _find_target_doubt(task: LiveTask, run: LiveRun) -> str:
+    """Return the error of the first target that a doubt has stopped, or "". Its dead letter has it."""
+    letters = (letter for name in (run.name, run.origin) for letter in get_stored_letters(task.facts, name))
+    return next((letter.reason for letter in letters if letter.code == DOUBT), "")
 
 
 def _build_replay(task: LiveTask, run: LiveRun) -> Replay:

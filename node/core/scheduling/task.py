@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from collect_node._data import ordering
+from collect_node._plugin.faults import ROWS_PASSED_ON
 from collect_node.schema.spec import NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns, find_past_runs
@@ -75,6 +76,12 @@ _NEVER_MS = 1 << 62
 
 TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
+AWAITS_USER = "The sink would get the same rows again, so the task waits until you change it or run it"
+
+
+def has_passed_on_doubted_rows(run: RunFact) -> bool:
+    """Check whether a doubt has stopped a run after a webhook or a queue had got some of its rows."""
+    return run.fault is not None and run.fault.cause == ROWS_PASSED_ON and run.totals.written > 0
 
 
 class TaskBatchWait(NamedTuple):
@@ -528,6 +535,12 @@ class LiveTask:
             instant = format_instant_after(last) or instant
         return instant + rest
 
+    @property
+    def awaits_user(self) -> bool:
+        """Whether a doubt keeps `schedule` and `after` from starting runs, until the task is edited or run by hand."""
+        last = merge.find_run_fact(self.facts, next(self.iter_load_names(), ""))
+        return last is not None and has_passed_on_doubted_rows(last) and last.revision == self.effective.revision
+
     def find_next_request(self) -> RunRequest | None:
         """Return the next run to start or take over. A cancelled run counts while the ledger shows it as running."""
         for request in self.list_run_requests():
@@ -539,7 +552,9 @@ class LiveTask:
         # No run is requested or due, but the tasks in `after` may start one.
         if self.upstream is None or self.upstream.after != self.effective.spec.after or not self.recurring:
             return None
-        return find_triggered_run(self.submission, self.facts, self.desired, self.upstream)
+        return (
+            None if self.awaits_user else find_triggered_run(self.submission, self.facts, self.desired, self.upstream)
+        )
 
     def explain_blocking_upstream(self) -> str:
         """Say why `after` starts no run until a user acts; "" if it can. Only the steward knows, between runs."""
@@ -671,6 +686,10 @@ class LiveTask:
         self.due_times = [ms for ms in self.due_times if self._is_still_due(ms)]
         last = self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
+        if self.awaits_user:
+            self.due_times = []
+            self.seen_ms = wall_ms
+            return
 
         # No time is skipped because of runs for past times, nor because of the runs that have queued behind these.
         backfill = self._find_backfill()

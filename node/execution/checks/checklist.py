@@ -21,6 +21,7 @@ async def _check_one_result(run: FinishedRun) -> None:
     if run.plugins.info.spec.has_one_result:
         from node.execution.checks import failed_targets, selectors  # other copies start faster without them
 
+        await failed_targets.refuse_doubted_targets(run)
         await failed_targets.refuse_many_failed_targets(run)
         selectors.warn_of_unmatched_selectors(run)
 

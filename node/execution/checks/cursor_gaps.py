@@ -14,7 +14,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import ADDED_COLUMN
+from collect_node._plugin.notices import ADDED_COLUMN, as_warning
 from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import hash_position
@@ -113,7 +113,7 @@ def warn_of_shared_cursor(info: JobInfo, notices: JobNotices) -> None:
 
 def _warn_of_gap(info: JobInfo, notices: JobNotices, gap: str, remedy: str) -> None:
     if warning := format_gap(info, gap, remedy):
-        notices.warn(warning)
+        notices.report(as_warning(warning))
 
 
 def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:

@@ -1,4 +1,7 @@
-"""Keeps a run whose targets form one result from replacing a good result, if many of the targets have failed."""
+"""Keeps a run whose targets form one result from replacing a good result, if it lacks the rows of targets.
+
+That holds if many targets have failed, or if a doubt has stopped one of them.
+"""
 
 import math
 from typing import NamedTuple
@@ -47,6 +50,13 @@ class ResultCounts(NamedTuple):
             f"{self.failed:,} of {self.targets:,} targets have failed, so the earlier result stays; "
             f"run it again when they work, or {SetOption('errors.max', self.failed)} to accept so many"
         )
+
+
+async def refuse_doubted_targets(run: FinishedRun) -> None:
+    """Raise Permanent if a doubt has stopped a target, and the rows of the others would replace the earlier result."""
+    job = run.plugins.info.job
+    if job.results and job.results.doubt and not job.replay and await would_lose_rows(run.plugins, 0):
+        raise Permanent(f"a target has failed: {job.results.doubt}", code=FAILED_TARGETS)
 
 
 async def refuse_many_failed_targets(run: FinishedRun) -> None:

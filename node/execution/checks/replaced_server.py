@@ -3,6 +3,7 @@
 An append cannot read all rows again, so it keeps its cursor. That skips rows if the new server has lower values.
 """
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
 from node.execution.checks.subjects import PlannedRun
@@ -54,7 +55,7 @@ def check_planned_server(run: PlannedRun) -> None:
             ),
         )
     if is_replaced:
-        run.notices.warn(WARNING)
+        run.notices.report(as_warning(WARNING))
         if highest is None:  # its rows may still be on their way, so the next run must compare them
             return
     run.state[STATE_KEY] = server

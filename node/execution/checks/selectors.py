@@ -1,5 +1,6 @@
 """Warns of a selector that matches nothing in any of the web pages of a task's targets. Some may lack a match."""
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from node.core.protocol.run_notes import MATCHED, TRIED
 from node.execution.checks.subjects import FinishedRun
@@ -14,4 +15,6 @@ def warn_of_unmatched_selectors(run: FinishedRun) -> None:
     selectors = merge_fields(job.results.selectors, run.counts.fields)
     for selector in selectors.get(TRIED, ()):
         if selector not in selectors.get(MATCHED, ()):
-            run.plugins.notices.warn(f"the selector {selector} finds nothing in any page; see {Phrase('preview')}")
+            run.plugins.notices.report(
+                as_warning(f"the selector {selector} finds nothing in any page; see {Phrase('preview')}")
+            )

@@ -14,7 +14,7 @@ from collect_node._plugin.faults import FULL_REFRESH
 from collect_node._plugin.remedies import Rerun
 from collect_node._plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, rename_site_in_key
 from collect_node._plugin.traits import SinkTraits
-from collect_node.plugin import Permanent, RunSummary, SinkContext, Source, Transform
+from collect_node.plugin import Effect, Permanent, RunSummary, SinkContext, Source, Transform
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.base.clock import read_wall_ms
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
@@ -231,6 +231,12 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Whether a new run can take the place of an unpublished one without storing a record twice."""
         sinks = [(table, self.registry.get_sink_traits(table)) for table in self.spec.sink]
         return all((table.get("mode") == "upsert" and not sink.is_log) or sink.stages_runs for table, sink in sinks)
+
+    @property
+    def passes_rows_on(self) -> bool:
+        """Whether others see each row that a sink gets, also a repeated one, as with a webhook or a queue."""
+        sinks = map(self.registry.get_sink_traits, self.spec.sink)
+        return not self.can_discard_run or any(sink.effect is Effect.AT_LEAST_ONCE for sink in sinks)
 
     @property
     def has_typed_sinks(self) -> bool:

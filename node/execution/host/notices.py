@@ -7,10 +7,22 @@ from collections.abc import Collection, Sequence
 from contextvars import ContextVar
 from typing import Any
 
+import msgspec
+
 from collect_node._plugin.context import WriteReport
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
-from collect_node._plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
+from collect_node._plugin.notices import (
+    ARRAY_BOUNDS,
+    LOST_BOUNDS,
+    PLAIN_WARNING,
+    Notice,
+    NoticeText,
+    as_warning,
+    list_gaps,
+    read_schema_change,
+)
+from collect_node._plugin.outcomes import NoticeRules
 from node.core.protocol.jobs import JobCounts, JobKind
 from node.core.protocol.run_notes import CHOICES, EMPTY, FILLED, TIMES
 from node.execution.host.job_info import JobInfo
@@ -26,6 +38,8 @@ from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300
 """The number of characters after which a notice is cut off."""
+MAX_GAP_LENGTH = 1000
+"""The same for a gap, which becomes the error of its run, and ends with its remedies."""
 WAIT_EVENT = "a list waits for its server"
 """Logged when a list of targets waits for its server. A command prints the first `text`, to explain the pause."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
@@ -60,6 +74,7 @@ class JobNotices:
         self.has_duplicate_keys = False
         """Whether a plugin has met a JSON object that repeats a key, and has kept only the last value."""
         self._writes: dict[object, SinkWrites] = {}
+        self._taken_gaps: set[str] = set()
         self._has_withheld_output = False
         self._record_count = 0
         self._records_reset_at = 0.0
@@ -68,10 +83,31 @@ class JobNotices:
         if job.since and job.since.field and hides_cursor(info.task_spec, info.stream_name):
             self.hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
 
+    @functools.cached_property
+    def rules(self) -> NoticeRules:
+        return NoticeRules(self._info.task_spec.expect.dismissed)
+
+    def report(self, notice: NoticeText) -> None:
+        """Apply the effect of a notice. Raises Doubt; see `collect_node._plugin.outcomes`."""
+        self.rules.apply_effect(notice, warn=self.warn, note=self.add_plugin_note)
+
     def warn(self, text: str) -> None:
-        masked = self._mask_notice(text)
-        notices = {masked: text.notice.mask(self.mask_text)} if isinstance(text, NoticeText) else {}
+        """Keep a warning or a gap that `report` has passed on, or the plain warning of an outside plugin."""
+        notice = text.notice if isinstance(text, NoticeText) else PLAIN_WARNING
+        if notice.effect == "gap":
+            table = notice.table or self._info.stream_name
+            notice = msgspec.structs.replace(notice, table=table)
+            masked = self.mask_text(f"table {table}: {text}" if table else text)[:MAX_GAP_LENGTH]
+        else:
+            masked = self._mask_notice(text)
+        notices = {} if notice == PLAIN_WARNING else {masked: notice.mask(self.mask_text)}
         self._add_pending(JobCounts(warnings=(masked,), notices=notices))
+
+    def take_new_gaps(self) -> list[str]:
+        """Return the texts of the gaps that were reported since the last call."""
+        gaps = [text for text in list_gaps(self.pending.notices) if text not in self._taken_gaps]
+        self._taken_gaps.update(gaps)
+        return gaps
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
@@ -175,7 +211,7 @@ class JobNotices:
         is critical or resolved, or comes from a change stream.
         """
         if self._info.job.target and not (critical or resolved or self._info.captures_changes):
-            self.warn(text)
+            self.report(as_warning(text))
             return
         if self._info.job.target and self._info.captures_changes:
             if fault.cause == TABLE_STOPPED:  # its target counts as failed, and one alert names all failed targets

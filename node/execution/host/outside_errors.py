@@ -5,6 +5,7 @@ import traceback
 from collections.abc import Iterable
 
 from collect_node._plugin.blocking import locate_plugin_line
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectError, Sink, Source
 from node.core.protocol.jobs import JobStep
 from node.execution.host.notices import JobNotices
@@ -55,7 +56,7 @@ async def shut_down_outside_plugin(
         problem = f"failed in shutdown{describe_error_line(error, [plugin_class])}: {reason}"
 
     warning = f"the {step} {problem}"
-    notices.warn(warning)
+    notices.report(as_warning(warning))
     notices.log_event(notices.mask_text(warning), level="warning")
 
 

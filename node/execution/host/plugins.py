@@ -12,6 +12,7 @@ import msgspec
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import (
     CollectContext,
@@ -546,10 +547,12 @@ class JobPlugins:
 
         version = self.info.registry.get_version(kind, name)
         if version != first:
-            self.notices.warn(
-                f"the run began with version {first} of the {kind} {name} and continued with version {version}; "
-                "restart each node on which you have upgraded it, and if the versions treat rows differently, "
-                f"{self.info.suggest_rerun(all_targets=True)}"
+            self.notices.report(
+                as_warning(
+                    f"the run began with version {first} of the {kind} {name} and continued with version {version}; "
+                    "restart each node on which you have upgraded it, and if the versions treat rows differently, "
+                    f"{self.info.suggest_rerun(all_targets=True)}"
+                )
             )
 
     def can_discard_transforms(self) -> bool:
@@ -762,6 +765,7 @@ class JobPlugins:
         ask = self._host.ask
         internal = msgspec.structs.replace(
             context.internal,
+            notice_rules=notices.rules,
             note=notices.add_plugin_note,
             report_schema_change=notices.report_schema_change,
             report_columns=notices.report_columns,

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable
 import msgspec
 
 from collect_node._plugin.context import Successor
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Retryable
 from node.base.calls import Ask
 from node.base.problems import Refused
@@ -154,7 +155,7 @@ class JobRotation:
             await ask(StoreRotation(record))
         except Refused as refused:
             text = f"{_REPLACED}, and the mesh cannot keep the new one: {refused}; you may have to state another"
-            self._notices.warn(text)
+            self._notices.report(as_warning(text))
             await self._notices.raise_alert(text, critical=True)
 
 

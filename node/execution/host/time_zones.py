@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.faults import FULL_REFRESH, Fault
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node._plugin.time_zones import (
     UTC,
@@ -296,9 +297,11 @@ class JobTimeZones(TimeZones):
 
         if record.kept and (wanted := _get_zone(record.kept.wanted, use)) != zone:
             if (record.kept.generation, record.kept.run) == (job.generation, job.sink_run):
-                notices.warn(
-                    f"{text}, in which the copy was begun; to use that of the server, "
-                    f"{SetOption('data_timezone', wanted)}, and {self._info.suggest_rerun()}"
+                notices.report(
+                    as_warning(
+                        f"{text}, in which the copy was begun; to use that of the server, "
+                        f"{SetOption('data_timezone', wanted)}, and {self._info.suggest_rerun()}"
+                    )
                 )
         elif self._has_scope and not self._stated:
             server = self._sink_server if use in ("to_instant", "step") else self._plugins.source_server.zone

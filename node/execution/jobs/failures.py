@@ -5,12 +5,15 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from collect_node._plugin.faults import NO_FAULT, Fault
+from collect_node._plugin.faults import MAY_BE_TEMPORARY, NO_FAULT, ROWS_PASSED_ON, Fault
 from collect_node._plugin.local_faults import may_be_local
+from collect_node._plugin.outcomes import DOUBT
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, RecordError, Retryable
 from node.core.protocol.jobs import NO_STEP, FailedReport, Job, JobStep, StoppedReport
+from node.core.scheduling.health_checks import can_repeat_request
 from node.execution.host.fallbacks import locate_error
+from node.execution.host.job_info import JobInfo
 from node.execution.host.outside_errors import describe_error_line
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
@@ -20,6 +23,7 @@ from node.execution.pipeline.sink_conflicts import SinkConflict
 from node.spec.outside_plugins import list_plugin_references
 from plugins.catalog.capabilities import BUFFER_SINK
 from plugins.catalog.registry import format_plugin_error, is_built_in
+from plugins.catalog.traits import get_traits
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
 
 MAX_MESSAGE_LENGTH = 1000
@@ -64,6 +68,8 @@ def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugin
         table=fault.table or plugins.info.stream_name,
         remedy_length=len(remedy),
     )
+    if code == DOUBT:
+        fault = msgspec.structs.replace(fault, cause=_choose_doubt_cause(plugins.info, fault))
 
     retryable = failure.retryable or is_renewed or is_outdated
     return FailedReport(
@@ -77,6 +83,14 @@ def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugin
         lost_shards=tuple(error.shards) if isinstance(error, ShardsLost) else (),
         sink_generation=error.generation if isinstance(error, SinkConflict) else None,
     )
+
+
+def _choose_doubt_cause(info: JobInfo, fault: Fault) -> str:
+    """Return the `Fault.cause` that tells the steward whether to read the source again, or to wait for the user."""
+    if info.passes_rows_on:
+        return ROWS_PASSED_ON
+    is_api = fault.side == "source" and get_traits(info.spec.source).is_api
+    return MAY_BE_TEMPORARY if is_api and can_repeat_request(info.spec) else fault.cause
 
 
 def describe_stream_failure(error: BaseException, step: JobStep, plugins: JobPlugins) -> StreamFailure:

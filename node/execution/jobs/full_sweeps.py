@@ -11,6 +11,7 @@ from typing import Any
 from collect_node._data import ordering, types
 from collect_node._data.values import to_json_value
 from collect_node._plugin.copies import RowSelection
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable
 from collect_node.plurals import format_count
@@ -121,10 +122,12 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     remedy = "point both to a new collection"
     if info.get_sink_traits(index).has(RunsSql):  # only an SQL table forgets its writers when it is emptied
         remedy = "empty the table and run this again, if you need none of these rows"
-    plugins.notices.warn(
-        f"despite on_delete, {describe_table(info, index)} keeps {format_count(stored - run.records, 'row')} that "
-        "this run did not read: the same copy with a cursor counts as another writer. To join the two, give them the "
-        f"same name or none, then {remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
+    plugins.notices.report(
+        as_warning(
+            f"despite on_delete, {describe_table(info, index)} keeps {format_count(stored - run.records, 'row')} that "
+            "this run did not read: the same copy with a cursor counts as another writer. To join the two, give them "
+            f"the same name or none, then {remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
+        )
     )
 
 

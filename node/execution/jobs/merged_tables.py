@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, CollectContext, Permanent, Source
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.source_keys import read_source_keys
@@ -43,7 +44,9 @@ async def _compare_keys(plugins: JobPlugins, source: Source, key: Sequence[str])
         # The keys were listed without the filters, which may leave only one of these rows.
         if all(plugin.describe_names(options).keeps_rows for plugin, options in plugins.info.bind_transforms()):
             raise
-        plugins.notices.warn(f"{shared.problem}, which overwrite each other if both pass the filter; {REMEDY}")
+        plugins.notices.report(
+            as_warning(f"{shared.problem}, which overwrite each other if both pass the filter; {REMEDY}")
+        )
     except Permanent as error:
         if error.code != "key":
             raise
@@ -73,7 +76,9 @@ def _warn_of_unknown_keys(plugins: JobPlugins, key: Sequence[str]) -> None:
     """
     past = plugins.info.job.past
     if not (past and past.last_run):
-        plugins.notices.warn(
-            f"several tables go into one, and their keys ({', '.join(key)}) cannot be compared; if two tables have "
-            f"the same key, one row overwrites the other. In that case, {REMEDY}"
+        plugins.notices.report(
+            as_warning(
+                f"several tables go into one, and their keys ({', '.join(key)}) cannot be compared; if two tables have "
+                f"the same key, one row overwrites the other. In that case, {REMEDY}"
+            )
         )

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import Notice
+from collect_node._plugin.notices import Notice, as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
 from collect_node.plurals import format_count
@@ -148,14 +148,14 @@ class _KeySweep:
             return
         if self._info.spec.source.get("allow_hidden_rows"):  # a submit refuses this, but a stored task may have it
             reason = "with allow_hidden_rows, a hidden row looks like a deleted one; remove that option"
-            self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {reason}")
+            self._plugins.notices.report(as_warning(f"on_delete was not applied to {self._place}: {reason}"))
             return
 
         try:
             async with self._plugins.open_source() as source:
                 await self._sweep_rows(source)
         except CollectError as error:
-            self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {error}")
+            self._plugins.notices.report(as_warning(f"on_delete was not applied to {self._place}: {error}"))
             await self._sink.shutdown()  # its connection may be broken; the publication opens another
 
     async def review_unseen_rows(self, written: int) -> None:
@@ -270,9 +270,11 @@ class _KeySweep:
             return
 
         if returned - await deleted.find_digests(sets.spell_keys(stored)):
-            self._plugins.notices.warn(
-                f"the source again has rows that on_delete removed from {self._place}, and the cursor is past them; "
-                f"to bring them back, {self._info.suggest_reload()}"
+            self._plugins.notices.report(
+                as_warning(
+                    f"the source again has rows that on_delete removed from {self._place}, and the cursor is past "
+                    f"them; to bring them back, {self._info.suggest_reload()}"
+                )
             )
         # If a row that was copied again is erased from the copy later, that is not our delete.
         deleted.remove_digests(returned)
@@ -338,9 +340,11 @@ class _KeySweep:
 
         notices.log_event("on_delete has removed rows", stream=self._info.stream, rows=missing.rows - sum(kept))
         if kept.referenced:
-            notices.warn(
-                f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
-                "the first run after those are gone removes them"
+            notices.report(
+                as_warning(
+                    f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
+                    "the first run after those are gone removes them"
+                )
             )
 
     async def _delete_own_rows(self, sets: "KeySets", missing: "Spill") -> KeptRows:
@@ -399,9 +403,11 @@ class _KeySweep:
         """
         name = build_dismissal_id("foreign rows")
         if name not in list_dismissed(self._info):
-            self._plugins.notices.warn(
-                f"{self._place} keeps {format_count(count, 'row')} that the source lacks, because another job may have "
-                f"written them; if that is intended, {SetOption('expect.dismiss', name)}"
+            self._plugins.notices.report(
+                as_warning(
+                    f"{self._place} keeps {format_count(count, 'row')} that the source lacks, because another job may "
+                    f"have written them; if that is intended, {SetOption('expect.dismiss', name)}"
+                )
             )
 
     def _warn_of_doubts(self, rows: str = "the rows") -> None:
@@ -423,4 +429,4 @@ class _KeySweep:
         text = f"{problem}; to remove them, {dismiss} once"
         if HISTORY_ID in names:
             text = Notice(HISTORY_NOTICE, self._info.stream_name).attach(text)
-        self._plugins.notices.warn(text)
+        self._plugins.notices.report(as_warning(text))

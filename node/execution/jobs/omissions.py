@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice, as_warning
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
 from node.base.systems import find_table_option
@@ -62,7 +62,7 @@ async def list_omission_warnings(info: JobInfo, source: Source) -> list[str]:
 async def report_omitted_tables(info: JobInfo, notices: JobNotices, source: Source) -> None:
     """Warn of unreadable tables. In the first run, also name the tables that are left out by design."""
     for warning in await list_omission_warnings(info, source):
-        notices.warn(warning)
+        notices.report(as_warning(warning))
     if isinstance(source, OmitsTables) and not (info.job.stream_states or source.captures_changes):
         reasons = _select_tables(info, await source.list_extension_tables())
         if reasons:

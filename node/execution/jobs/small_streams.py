@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data.ordering import advance_cursor
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Position, ShardPlan, Sink, Source
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
@@ -94,7 +95,7 @@ async def adopt_copied_stream(
             run = plugins.info.build_summary(0, [agreed.shards[0].key], totals.written, bookmark)
             await finish_steps(plugins, sink, run)
         if shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
-            notices.warn(warning)
+            notices.report(as_warning(warning))
 
 
 def _may_copy_stream(info: JobInfo) -> bool:

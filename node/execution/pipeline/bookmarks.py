@@ -153,8 +153,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
 
 
 def dismisses_rejected_rows(spec: TaskSpec) -> bool:
-    dismiss = spec.expect.dismiss
-    return DISMISS_REJECTED in ([dismiss] if isinstance(dismiss, str) else dismiss)
+    return DISMISS_REJECTED in spec.expect.dismissed
 
 
 def describe_rejected_rows(count: int, tables: str, rerun: Rerun | None) -> str:

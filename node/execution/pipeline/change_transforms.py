@@ -36,6 +36,7 @@ from collect_node._plugin.changes import (
     ChangeStep,
 )
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SET_KEY
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
 from node.core.protocol.jobs import JobStep
@@ -473,9 +474,11 @@ class TableTransforms(TracedTransforms):
 
     def _warn_of_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
         if len(collect_row_keys(results, self._key)) < len(results):
-            self._task.notices.warn(
-                f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of them, "
-                f"and loses it when any of them is deleted; {SET_KEY} to the fields that identify a row"
+            self._task.notices.report(
+                as_warning(
+                    f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of "
+                    f"them, and loses it when any of them is deleted; {SET_KEY} to the fields that identify a row"
+                )
             )
 
     def _explain_unknown_keys(self, rows: Batch, problem: str = "") -> Permanent:

@@ -8,6 +8,7 @@ from typing import Any
 from collect_node._data import ordering
 from collect_node._data.spelling import spell_like
 from collect_node._data.values import to_json_value
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Columns
 from node.execution.host.plugins import JobPlugins
 from plugins.catalog.capabilities import HandlesFutureTimes
@@ -33,9 +34,11 @@ def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> li
     # `keyed`: every sink recognises rows by a key. A time that is only ahead by a clock error gets no warning.
     if not since.keyed:
         if has_zones and future.is_ahead(highest, now + future.MAX_CLOCK_SKEW):
-            plugins.notices.warn(
-                f"a row has a time in the future in {since.field!r}, which becomes the cursor, so later runs can miss "
-                "the rows up to that time; to prevent that, give every sink a key"
+            plugins.notices.report(
+                as_warning(
+                    f"a row has a time in the future in {since.field!r}, which becomes the cursor, so later runs can "
+                    "miss the rows up to that time; to prevent that, give every sink a key"
+                )
             )
         return None
 

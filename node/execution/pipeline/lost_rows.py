@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node._data.spelling import spell_like
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
@@ -181,8 +182,7 @@ class TableReview:
     def _dismisses_restore(self) -> bool:
         """Whether the user accepts a restored table. Never with several sinks, as the others would get rows twice."""
         spec = self._info.spec
-        dismiss = spec.expect.dismiss
-        return len(spec.sink) == 1 and DISMISS_RESTORED in ([dismiss] if isinstance(dismiss, str) else dismiss)
+        return len(spec.sink) == 1 and DISMISS_RESTORED in spec.expect.dismissed
 
     @property
     def _has_marks(self) -> bool:
@@ -242,17 +242,23 @@ class TableReview:
 
     def _announce(self, reread: Reread) -> Reread:
         if reread.cause == "emptied":
-            self.plugins.notices.warn(f"the earlier copy in {self._table} was gone, so all rows were copied again")
+            self.plugins.notices.report(
+                as_warning(f"the earlier copy in {self._table} was gone, so all rows were copied again")
+            )
         elif reread.cause == "restored":
             run = "this run" if reread.run == self._info.job.sink_run else "the next run"
             rows = "all rows again" if reread.value is None else f"again from {self._format_value(reread.value)}"
-            self.plugins.notices.warn(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
+            self.plugins.notices.report(
+                as_warning(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
+            )
         return reread
 
     def _warn_of_erased_rows(self) -> None:
         """Warn that rows were deleted. The text has no count, so the checks before and after a run give one warning."""
         remedy = "" if self._appends else f"; to bring them back, {self._info.suggest_rerun('reload')}"
-        self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
+        self.plugins.notices.report(
+            as_warning(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
+        )
 
     def explain_restore(self) -> tuple[str, str]:
         """Return `(problem, repair)` for the error of an append whose table was restored from a backup.

@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.faults import FULL_REFRESH
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
 from node.core.protocol.jobs import JobKind
 from node.execution.host.job_info import JobInfo, UsedKey
@@ -99,9 +100,11 @@ def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
     elif info.job.resume is None and not info.writes_to_buffer:
         for secret in _list_secrets(info):
             if not _list_known(plugins, info.stream_name, secret):
-                plugins.notices.warn(
-                    f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
-                    f"unknown; if it has changed since, {info.suggest_rerun()}"
+                plugins.notices.report(
+                    as_warning(
+                        f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
+                        f"unknown; if it has changed since, {info.suggest_rerun()}"
+                    )
                 )
     bind_table_keys(plugins)
 
@@ -217,9 +220,11 @@ def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> N
             and max(versions) < now
             and not versions[max(versions)].has_key(plugins.credentials.read_first_secret(secret))
         ):
-            plugins.notices.warn(
-                f"the mask_key {secret} has changed, and the history keeps its earlier rows, so equal values have "
-                "different hashes before and after this reload; to avoid that, write the history to a new folder"
+            plugins.notices.report(
+                as_warning(
+                    f"the mask_key {secret} has changed, and the history keeps its earlier rows, so equal values have "
+                    "different hashes before and after this reload; to avoid that, write the history to a new folder"
+                )
             )
 
 

@@ -230,7 +230,7 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
     if info.spec.sink[index].get("mode") != "upsert":
         raise Permanent(f"an append cannot start over, because {cause}; {remedy}", code="table-taken")
     notice = Notice(FORMER_WRITER_NOTICE, info.stream_name)
-    plugins.notices.warn(notice.attach(f"starting over deletes no rows, because {cause}; {remedy}"))
+    plugins.notices.report(notice.attach(f"starting over deletes no rows, because {cause}; {remedy}"))
 
 
 def accepts_mask_keys(plugins: JobPlugins, index: int, history: SinkHistory) -> bool:

@@ -7,7 +7,7 @@ Invariants:
 - The checkpoint is never ahead of a sink: it is the position that the last sink committed. The source is
   acknowledged after all sinks.
 - Dead letters are in the ledger before a sink commits their batch. A report may be lost, and not every source gives
-  the same records again.
+  the same records again. For the same reason, a gap is reported before the commit that passes it.
 - A commit that has begun is never interrupted. The sink may be working in a thread, and closing it would pull
   the files from under that thread.
 - If a commit finds another position (PositionMoved), another executor has worked on the shard. The attempt
@@ -350,6 +350,7 @@ class Pipeline:
             self._step = NO_STEP
 
         await store_new_letters(0)
+        await self.progress.announce_gaps()
         await self._sinks.commit(to, store_new_letters)
         if self._source.plugin is not None:
             self._step = self._source.step

@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node._data.ordering import is_text_cursor, resume_maximum
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Checkpoint, Dropped, Permanent, Position, Record, Retryable
 from node.base.problems import Refused
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
@@ -240,6 +241,15 @@ class ShardProgress:
             raise Retryable(f"cannot be stored: {refused}", give_up_after=_LEDGER_TIMEOUT, code="ledger") from None
         return True
 
+    async def announce_gaps(self) -> None:
+        """Report new gaps at once. A run that never ends cannot end as "partial", so it raises an alert for each."""
+        if not (gaps := self._plugins.notices.take_new_gaps()):
+            return
+        self.send_report(self._now())
+        if self._plugins.info.spec.source.get("idle_timeout") == "never":
+            for text in gaps:
+                await self._plugins.notices.raise_alert(text, critical=True)
+
     def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
         """Mark everything read so far as committed.
 
@@ -328,7 +338,7 @@ class ShardProgress:
         """Add all warnings so far. They do not wait for a commit, because none may follow."""
         info = self._plugins.info
         if self.counts.dead and any(map(info.sweeps_absent_rows, range(len(info.spec.sink)))):
-            self._plugins.notices.warn(DELETES_HELD_BACK)
+            self._plugins.notices.report(as_warning(DELETES_HELD_BACK))
         for source in (self._live, self._plugins.notices.pending):
             if source.warnings:
                 counts.add_notices(source.select_warnings())

@@ -243,5 +243,4 @@ def build_dismissal_id(subject: object) -> str:
 
 
 def list_dismissed(info: JobInfo) -> list[str]:
-    dismiss = info.spec.expect.dismiss
-    return [dismiss] if isinstance(dismiss, str) else dismiss
+    return info.spec.expect.dismissed

@@ -17,6 +17,7 @@ import msgspec
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.copies import CopyContext
 from collect_node._plugin.data import SinkContent
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
 from node.core.protocol.jobs import Job, JobKind, TaskPast, hash_position
 from node.core.starts.answers import StartAction, TableStart
@@ -132,7 +133,7 @@ async def verify_sink(
     is_refresh = job.replaces and job.mode == "incremental"
     if is_refresh and await _has_stale_rows(info, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
-        plugins.notices.warn(describe_stale_rows(info))
+        plugins.notices.report(as_warning(describe_stale_rows(info)))
     # A command is starting over. If that fails, its next call returns to the identity of the published rows.
     if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
@@ -471,7 +472,11 @@ async def read_fingerprint(info: JobInfo, notices: JobNotices, sink: Sink, previ
     try:
         return await sink.compute_fingerprint(info.job.key.task, previous)
     except Permanent as error:
-        notices.warn(f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}")
+        notices.report(
+            as_warning(
+                f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}"
+            )
+        )
         return ""
 
 

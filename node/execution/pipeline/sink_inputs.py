@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Permanent, SinkHistory, Verifiable
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
@@ -393,7 +394,7 @@ async def _find_missing_records(
 
     if missing:
         text = describe_missing_rows(info, missing)
-        notices.warn(text)
+        notices.report(as_warning(text))
         if info.job.key.kind != JobKind.PUBLISH:
             await notices.raise_alert(text, critical=True)
     return ""

@@ -9,6 +9,7 @@ import msgspec
 
 from collect_node._plugin.data import EncodedRows, list_batch_fields
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.binding import SINK
@@ -139,9 +140,11 @@ class ShardTransforms:
         key = result.schema.key
         fields = tuple(field for field in received.schema.fields if field.name in key)
         if not fields:
-            self._plugins.notices.warn(
-                f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
-                "if the sink has no such table yet, it gets one with the first rows"
+            self._plugins.notices.report(
+                as_warning(
+                    f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
+                    "if the sink has no such table yet, it gets one with the first rows"
+                )
             )
         return msgspec.structs.replace(result, schema=Schema(fields, key))
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering, types
 from collect_node._data.values import convert_value, infer_type, to_json_value
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Comparable, Record, Type
 from node.execution.host.plugins import JobPlugins
@@ -78,9 +79,11 @@ class VersionFilter:
             self._highest = version
 
     def _warn_of_unknown_order(self, reason: str) -> None:
-        self._plugins.notices.warn(
-            f"rows did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
-            "have replaced a newer one; deliver the files and their lines in that order"
+        self._plugins.notices.report(
+            as_warning(
+                f"rows did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
+                "have replaced a newer one; deliver the files and their lines in that order"
+            )
         )
 
     def _list_versions(self, batch: Batch) -> tuple[list[tuple[Any, ...]], list[ordering.SortKey | None]]:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from collect_node._data.values import to_json_value
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
 from node.execution.host.dead_letters import DeadLetters
@@ -331,15 +332,20 @@ class FilteredRows:
         )
 
     def _warn_of_shared_key(self, problem: str, remedy: str) -> None:
-        self._plugins.notices.warn(
-            f"the key {', '.join(self._key)} {problem}, so a row that the transforms now drop may have removed the "
-            f'copy of another row; choose a unique key, {remedy}, or set on_delete = "keep" in the sink'
+        self._plugins.notices.report(
+            as_warning(
+                f"the key {', '.join(self._key)} {problem}, so a row that the transforms now drop may have removed the "
+                f'copy of another row; choose a unique key, {remedy}, or set on_delete = "keep" in the sink'
+            )
         )
 
     def _warn_of_stale_rows(self, reason: str) -> None:
-        self._plugins.notices.warn(
-            f"a row that the transforms now drop keeps its earlier version in the copy: {reason}; compute the key with "
-            'the transform `fields`, or set on_delete = "keep" in the sink'
+        self._plugins.notices.report(
+            as_warning(
+                f"a row that the transforms now drop keeps its earlier version in the copy: {reason}; compute the key "
+                "with "
+                'the transform `fields`, or set on_delete = "keep" in the sink'
+            )
         )
 
 

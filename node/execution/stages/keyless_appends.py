@@ -1,6 +1,7 @@
 """The stage that warns if an incremental run appends to a database only because its source cannot tell a key."""
 
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Batch
 from node.execution.host.job_info import JobInfo
@@ -46,7 +47,7 @@ class KeylessAppendStage(Stage):
     async def apply(self, batch: Batch) -> Batch:
         if batch.records and not self._has_warned:
             self._has_warned = True
-            self.plugins.notices.warn(self._describe_appends(batch))
+            self.plugins.notices.report(as_warning(self._describe_appends(batch)))
         return batch
 
     def _describe_appends(self, batch: Batch) -> str:

@@ -19,6 +19,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
 from collect_node._plugin.changes import CHANGE, RowCount, TableState
 from collect_node._plugin.copies import ALL_ROWS, CopyContext
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import Batch, Comparable, Permanent
 from collect_node.plurals import format_count
@@ -73,7 +74,7 @@ async def _count_rows(
         rows = await sink.count_copy(copy)
         return await _count_by_reading(sink, copy) if rows is None else rows
     except Permanent as error:
-        notices.warn(f"the copy of {table} cannot be counted, so changes by others go unnoticed: {error}")
+        notices.report(as_warning(f"the copy of {table} cannot be counted, so changes by others go unnoticed: {error}"))
         return None
 
 
@@ -254,6 +255,8 @@ class MirrorCounts:
         return problem
 
     def _warn_of_deletion(self, table: str, deletion: str) -> None:
-        self._plugins.notices.warn(
-            f"table {table}: {deletion} that may not have been from this task; keep your own rows in another table"
+        self._plugins.notices.report(
+            as_warning(
+                f"table {table}: {deletion} that may not have been from this task; keep your own rows in another table"
+            )
         )

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import OVERLAPPING_PAGES, Notice
+from collect_node._plugin.notices import OVERLAPPING_PAGES, Notice, as_warning
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -50,8 +50,8 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
             finally:
                 await close_stream(batches)
 
-    for warning in reader.notices.pending.warnings:  # otherwise a list that was cut short would pass for complete
-        plugins.notices.warn(f"the list of targets: {warning}")
+    for warning in reader.notices.pending.warnings:
+        plugins.notices.report(as_warning(f"the list of targets: {warning}"))
     return builder.finish_list()
 
 
@@ -78,7 +78,7 @@ async def warn_of_overlapping_pages(plugins: JobPlugins, targets: Sequence[Targe
             with contextlib.suppress(TemplateError):  # it is reported when the target is read
                 detector.add_source(SourceRenderer(target.fields).render_source(source))
             if detector.warning:
-                plugins.notices.warn(Notice(OVERLAPPING_PAGES).attach(detector.warning))
+                plugins.notices.report(Notice(OVERLAPPING_PAGES).attach(detector.warning))
                 return
             await asyncio.sleep(0)  # a list may have a million targets
 

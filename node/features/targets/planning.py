@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import NO_STEP, JobKind, PlannedReport
 from node.execution.host.job_info import JobInfo
@@ -90,7 +91,7 @@ async def plan_targets(plugins: JobPlugins) -> PlannedReport:
     if plugins.info.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
         chosen = targets
         for name in sorted(set(job.targets) - {target.id for target in targets}):
-            plugins.notices.warn(f"the list has no target {name!r}")
+            plugins.notices.report(as_warning(f"the list has no target {name!r}"))
     else:
         chosen = [find_target(targets, name) for name in job.targets] or targets
 
@@ -103,7 +104,7 @@ async def plan_targets(plugins: JobPlugins) -> PlannedReport:
         digest = hash_list(targets)
         shards = [replace(shard, columns=digest) for shard in shards]
     if list_error:
-        plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
+        plugins.notices.report(as_warning(f"the run uses the previous list of targets: {list_error}"))
         shards[0] = replace(shards[0], snapshot=list_error)
     counts = plugins.notices.pending.select_warnings()
     return PlannedReport(**job.report_header, plans=tuple(shards), counts=counts, error=list_error, fault=fault)

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import CURSOR_MOVED
-from collect_node._plugin.faults import Fault
+from collect_node._plugin.faults import MAY_BE_TEMPORARY, Fault
 from collect_node.grouping import group_by
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import (
@@ -275,8 +275,12 @@ class TargetShard:
         """Add an attempt that has ended to the totals and to the status of its target, and retry it if possible."""
         name = run.target.id
         attempt = self._attempts.pop(name)
+        notices = {
+            f"target {name}: {text}" if notice.effect == "gap" else text: notice
+            for text, notice in (run.totals.notices or {}).items()
+        }
         # `_count_end` adds the written rows once for each target, after its last attempt.
-        self._totals = self._totals.add(replace(run.totals, written=0, warnings=()))
+        self._totals = self._totals.add(replace(run.totals, written=0, warnings=(), notices=notices))
         for text in run.totals.warnings:
             self._warnings.add(name, text)
 
@@ -345,6 +349,7 @@ class TargetShard:
             may_retry = now + (failure.after or 0) - attempt.throttled_since < (failure.give_up_after or 0)
         else:
             is_temporary = failure.retryable or failure.code == CURSOR_MOVED  # another node may have had this shard
+            is_temporary |= run.attempt == 1 and failure.fault is not None and failure.fault.cause == MAY_BE_TEMPORARY
             may_retry = is_temporary and run.attempt < (retry.attempts or self._choose_attempts(run))
         if not may_retry:
             return None

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from collect_node._plugin.faults import OTHER_WRITER, Fault
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import RemedyPart
 from collect_node.plugin import Permanent, SinkHistory
 from node.core.protocol.jobs import REGION_UNREACHABLE
@@ -258,7 +259,7 @@ class KnownTable:
 
     def _warn(self, text: str) -> None:
         name = self._stream.name
-        self.plugins.notices.warn(f"{name}: {text}" if name else text)
+        self.plugins.notices.report(as_warning(f"{name}: {text}" if name else text))
 
     def _build_refusal(self, reason: StartReason) -> Permanent:
         if text := explain_unheard_run(self._info.job, reason):

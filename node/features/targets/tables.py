@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.data import Bookmark
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import build_superseded_error
 from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
@@ -292,7 +293,7 @@ class TablePlanner(planning.RunPlanner):
         count = sum(bookmark.rejected or 0 for bookmark in decode_bookmarks(history.bookmarks).values())
         if count:
             rerun = plugins.info.suggest_rerun() if plugins.info.replayable else None
-            plugins.notices.warn(describe_rejected_rows(count, stream.name, rerun))
+            plugins.notices.report(as_warning(describe_rejected_rows(count, stream.name, rerun)))
         return count
 
     async def _repeat_publication(self, stream: StreamState) -> None:
@@ -351,7 +352,7 @@ def _warn_of_settings(plugins: JobPlugins, stream: StreamPlan, earlier: TargetTa
     shown = set(earlier.stream.plan.warnings) - {REPEATED_ROWS} if earlier else set()
     for warning in stream.warnings:
         if warning not in shown:
-            plugins.notices.warn(f"{stream.name}: {warning}" if stream.name else warning)
+            plugins.notices.report(as_warning(f"{stream.name}: {warning}" if stream.name else warning))
 
 
 def _apply_resets(job: Job) -> Job:

@@ -11,6 +11,7 @@ from pyroaring import BitMap
 
 from collect_node._plugin.faults import Fault, name_host
 from collect_node._plugin.notices import ROWS_NOT_COMPARED, ROWS_REPAIRED, Notice
+from collect_node._plugin.outcomes import GAP
 from collect_node.grouping import group_by
 from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertExample, AlertGroup, Severity, Silence
@@ -28,7 +29,9 @@ from state.facts import TargetTotals, Totals
 
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
-"""Maximum characters in a cause or an example."""
+"""Maximum characters in a cause."""
+MAX_EXAMPLE_LENGTH = 1200
+"""Maximum characters in an example. It holds a whole error, whose remedies come last."""
 FAILED_SHARE_RUNS = 20
 """The number of recent runs that `failed_share` covers."""
 _SLOW_RUN = "duration above normal"
@@ -69,7 +72,7 @@ def _list_run_warnings(task: LiveTask) -> list[str]:
     changed = (
         f"{format_count(count, 'value')} not stored exactly: {why}" for why, (count, _, _) in totals.changed.items()
     )
-    return [*totals.warnings, *changed]
+    return [text for text in (*totals.warnings, *changed) if text != last.error]  # a gap is reported as a failure
 
 
 def find_symptoms(
@@ -99,7 +102,7 @@ def find_symptoms(
     is_cancelled = task.effective.starts_itself and not task.recurring
     if task.desired.paused or is_cancelled:
         return
-    yield from _find_failures(task)
+    yield from _find_failures(task, since_ms=now_ms - linger * 1000)
     yield from _find_unusual_runs(task, now_ms=now_ms, linger=linger, settled_ms=settled_ms)
     yield from _apply_rules(task, rules, now_ms)
 
@@ -113,15 +116,21 @@ def _build_symptom(
     severity: Severity = "warning",
     fault: Fault | None = None,
 ) -> Symptom:
-    example = AlertExample(task.submission.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
+    example = AlertExample(task.submission.name or str(task.id), text[:MAX_EXAMPLE_LENGTH], str(task.id), fault=fault)
     return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
 
 
-def _find_failures(task: LiveTask) -> Iterator[Symptom]:
-    """Report the failed targets, and the error of the last run. A run that is streaming again ends that error."""
+def _find_failures(task: LiveTask, *, since_ms: float) -> Iterator[Symptom]:
+    """Report the failed targets, and the error of the last run. A run that is streaming again ends that error.
+
+    No later run mends a gap. So the gap of a run that has ended after `since_ms` counts, unless the last has an error.
+    """
     runs = list(task.past_runs.recent.values())
     has_failed = bool(runs) and runs[-1].state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
+    if last and not last.error:
+        recent = (run.fact for run in reversed(runs) if run.fact.finished_ms > since_ms)
+        last = next((fact for fact in recent if fact.error_code == GAP), last)
 
     targets = task.find_target_totals() if task.effective.spec.has_target_scopes else None
     if targets:
@@ -155,7 +164,7 @@ def list_bulk_failures(submission: SubmissionFacts, since_ms: int) -> list[BulkF
 
 def build_bulk_symptom(slot: int, submission: str, tenant: str, failure: BulkFailure) -> Symptom:
     task = str(TaskId(slot, submission, failure.bits.min()))
-    example = AlertExample(task, failure.error[:MAX_TEXT_LENGTH], task, fault=failure.fault)
+    example = AlertExample(task, failure.error[:MAX_EXAMPLE_LENGTH], task, fault=failure.fault)
     cause = normalize_error(failure.error)[:MAX_TEXT_LENGTH]
     return Symptom(tenant, "failed", cause, example, "critical", tasks=len(failure.bits), is_one_of_many=True)
 
@@ -270,7 +279,7 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
             captures_changes=find_change_position(live_task) is not None,
             has_targets=live_task.effective.spec.has_target_scopes,
         )
-        example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
+        example = AlertExample(name or task, text[:MAX_EXAMPLE_LENGTH], task)
         yield Symptom(live_task.tenant, "dead_letters", "rows were set aside as dead letters", example, weight=count)
 
 

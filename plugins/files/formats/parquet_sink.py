@@ -17,6 +17,7 @@ from collect_node._data import types
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node._plugin.data import OutputFiles
 from collect_node._plugin.evolution import SchemaEvolution
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import about
 from collect_node._plugin.tables import check_type_names
 from collect_node.plugin import (
@@ -213,10 +214,12 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         for old in self._kept_fields:
             new = columns.get(old.name, old)
             if old.type not in (types.NULL, new.type):
-                self.context.warn(
-                    f"the column {old.name} is {old.type} in the earlier files of {self.options.path}, and {new.type} "
-                    "in the new ones, so a reader may round its values; let the reader combine the schemas of all "
-                    "files, as DuckDB does with union_by_name = true"
+                self.context.report(
+                    as_warning(
+                        f"the column {old.name} is {old.type} in the earlier files of {self.options.path}, and "
+                        f"{new.type} in the new ones, so a reader may round its values; let the reader combine the "
+                        "schemas of all files, as DuckDB does with union_by_name = true"
+                    )
                 )
 
     def _announce_stream(self, batch: Batch) -> None:
@@ -230,10 +233,12 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         for name in parquet_columns.find_widened_columns(unified):
             # A column that was text in all versions has been reported when it changed.
             if any(parquet_columns.has_other_type(version, name, types.TEXT) for version in versions):
-                self.context.warn(
-                    f"column {name} was widened to text, because its values have different types. Its numbers and "
-                    "times have a standard spelling, which may differ from that of the source; to keep the "
-                    'original, write new files with the type "text" in the sink\'s `types`'
+                self.context.report(
+                    as_warning(
+                        f"column {name} was widened to text, because its values have different types. Its numbers and "
+                        "times have a standard spelling, which may differ from that of the source; to keep the "
+                        'original, write new files with the type "text" in the sink\'s `types`'
+                    )
                 )
 
     # ---- records

@@ -33,6 +33,7 @@ from collect_node._data.values import infer_type
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.evolution import MAX_FIELDS
 from collect_node._plugin.faults import UNFINISHED_LINE
+from collect_node._plugin.notices import as_note, as_warning
 from collect_node._plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
 from collect_node._plugin.tree import escape_name, is_pattern
 from collect_node.plugin import (
@@ -581,7 +582,7 @@ class FileSource(Source[FileOptionsT]):
             with contextlib.closing(reader):
                 await self._call_blocking(reader.prepare_output, context)
                 for warning in reader.warnings:
-                    self.context.warn(warning)
+                    self.context.report(as_warning(warning))
                 self._report_notes(reader)
                 reader.schema = self._add_file_field(reader.schema)
 
@@ -607,7 +608,7 @@ class FileSource(Source[FileOptionsT]):
 
     def _report_notes(self, reader: SegmentReader) -> None:
         while reader.notes:
-            self.context.internal.note(reader.notes.pop(0))
+            self.context.report(as_note(reader.notes.pop(0)))
 
     async def shutdown(self) -> None:
         self._stop.set()
@@ -800,9 +801,11 @@ class FileSource(Source[FileOptionsT]):
         whole = [self._pin_whole_file(input_file) for input_file in inputs]
         empty = [input_file.name for input_file in inputs if input_file.size == 0]
         if empty and len(inputs) > 1:
-            self.context.warn(
-                f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
-                "it and run again, and otherwise remove the file"
+            self.context.report(
+                as_warning(
+                    f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
+                    "it and run again, and otherwise remove the file"
+                )
             )
 
         self._plan_schema(request, whole)
@@ -852,19 +855,23 @@ class FileSource(Source[FileOptionsT]):
                 code="source-compacted",
                 remedy=("copy in full, upsert by a key, or turn compact off and ", self.context.refresh),
             )
-        self.context.warn(f"{problem}, and are collected again; to avoid that, turn compact off")
+        self.context.report(as_warning(f"{problem}, and are collected again; to avoid that, turn compact off"))
 
     def _warn_of_changed_files(self, unread: UnreadSegments) -> None:
         for name in unread.cut_files:
-            self.context.warn(
-                f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the sink "
-                "may also have its beginning as a row; remove that row, and set min_age to the longest pause"
+            self.context.report(
+                as_warning(
+                    f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the "
+                    "sink may also have its beginning as a row; remove that row, and set min_age to the longest pause"
+                )
             )
         if unread.unverified_files:
-            self.context.warn(
-                f"{', '.join(unread.unverified_files[:5])}: written to again, and too much data to check whether rows "
-                "that were collected have been edited, so only appended rows are read, also in later runs; if rows "
-                "can be edited, copy in full"
+            self.context.report(
+                as_warning(
+                    f"{', '.join(unread.unverified_files[:5])}: written to again, and too much data to check whether "
+                    "rows that were collected have been edited, so only appended rows are read, also in later runs; "
+                    "if rows can be edited, copy in full"
+                )
             )
 
     def _warn_of_repeated_rows(
@@ -879,9 +886,11 @@ class FileSource(Source[FileOptionsT]):
         has_cursor = request.since is not None or request.range is not None
         manifests = list(folders.find_replaced_results(unread, has_cursor=has_cursor))
         for manifest in manifests:
-            self.context.warn(
-                f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
-                "avoid duplicates, copy in full or upsert by a key"
+            self.context.report(
+                as_warning(
+                    f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
+                    "avoid duplicates, copy in full or upsert by a key"
+                )
             )
 
         samples = RecordSamples(
@@ -890,7 +899,9 @@ class FileSource(Source[FileOptionsT]):
         if not manifests:
             repetition = samples.find_repetition(has_cursor=has_cursor, min_share=self.recurring_share)
             if repetition is not None:
-                self.context.warn(_describe_repetition(repetition, is_replaced=repetition.segment in unread.replaced))
+                self.context.report(
+                    as_warning(_describe_repetition(repetition, is_replaced=repetition.segment in unread.replaced))
+                )
         return entries | samples.make_entry()
 
     def _read_chunks(self, segment: Segment) -> Generator[tuple[list[Record], int], None, None]:
@@ -1047,7 +1058,9 @@ class FileSource(Source[FileOptionsT]):
         if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
             is_whole = segment.start is None and segment.end is not None
             if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):
-                self.context.warn(f"{before.name} grew during the run; the rows that were added are not copied")
+                self.context.report(
+                    as_warning(f"{before.name} grew during the run; the rows that were added are not copied")
+                )
 
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"

@@ -35,6 +35,7 @@ import msgspec
 from collect_node._plugin.context import Roots
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node._plugin.data import ExportPiece, OutputFiles, SinkContent
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node._plugin.runs import is_same_position
@@ -254,9 +255,11 @@ class FileSink(
         self._path = self.options.path
         folder, self._single_file = split_sink_path(self._path, self.format)
         if not self._single_file and self._path.lower().endswith(tuple(CODEC_SUFFIXES)):
-            context.warn(
-                f"{self._path} is a folder, not a compressed file; "
-                f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
+            context.report(
+                as_warning(
+                    f"{self._path} is a folder, not a compressed file; "
+                    f"to compress CSV or JSON Lines, add one of {', '.join(COMPRESSORS)} to the suffix of the format"
+                )
             )
 
         self._scopes_store = None

@@ -15,6 +15,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import about
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, PluginContext, ShardPlan
 
@@ -141,7 +142,7 @@ async def read_shard(
 
 def _report_loss(plugin: PluginContext, shard: ShardPlan, reason: str) -> None:
     if plugin.options.snapshot != "require":
-        plugin.warn(f"{_MIXED_INSTANTS}: {reason}")
+        plugin.report(as_warning(f"{_MIXED_INSTANTS}: {reason}"))
     elif shard.restarts:
         raise Permanent(f"the run requires one snapshot, but {reason}", code="snapshot-lost")
     else:

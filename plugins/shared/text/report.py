@@ -42,7 +42,7 @@ class EncodingReport:
             key, warning = self._unnamed.popitem()
             self._handled.add(key)
             if run.is_preview or not await self._is_remembered(f"{run.request.task} {key}"):
-                self._context.warn(Notice(ENCODING_GUESS, summary=key).attach(warning))
+                self._context.report(Notice(ENCODING_GUESS, summary=key).attach(warning))
 
     async def remember_guesses(self, run: CollectContext) -> None:
         """Keep later runs from naming the guesses so far. Call it after the last batch."""

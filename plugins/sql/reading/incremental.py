@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from collect_node._data import ordering
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since
 from plugins.shared.reading.boundary import BoundaryState
 from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue
@@ -103,9 +104,12 @@ class IncrementalPlanner:
 
     async def _warn_of_hidden_transactions(self, writers: OpenWriters) -> None:
         if reason := await writers.explain_hidden_transactions():
-            self.plugin.warn(
-                f"later runs can miss a row that is committed after one with a higher {self.since.field!r}, because "
-                f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+            self.plugin.report(
+                as_warning(
+                    f"later runs can miss a row that is committed after one with a higher {self.since.field!r}, "
+                    "because "
+                    f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
+                )
             )
 
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:

@@ -24,6 +24,7 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node._plugin.copies import ALL_ROWS, RowSelection
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node._plugin.time_zones import UTC
@@ -519,9 +520,11 @@ class SqlSource(
             column.name for table in relations for column in table.columns.values() if column.kind == "timestamp"
         ]
         if instants and not db.reader.can_keep_instants(zone):
-            self.context.warn(
-                f"the query or view is read in UTC, because in {zone} the column {instants[0]} would be inexact in the "
-                f"hour that repeats; cast it to DATETIME, or accept UTC: {SetOption('data_timezone', UTC)}"
+            self.context.report(
+                as_warning(
+                    f"the query or view is read in UTC, because in {zone} the column {instants[0]} would be inexact in "
+                    f"the hour that repeats; cast it to DATETIME, or accept UTC: {SetOption('data_timezone', UTC)}"
+                )
             )
             zone = UTC
         await db.reader.use_time_zone(zone)

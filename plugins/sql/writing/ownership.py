@@ -13,6 +13,7 @@ from typing import ClassVar
 
 from collect_node._data.types import INTEGER_RANGES
 from collect_node._plugin.evolution import build_twin_error
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Field, Permanent, SinkHistory
@@ -332,9 +333,11 @@ class TableOwnership(SinkPart):
 
         await self.store_claims(name, {TableClaim.UTC_DEFAULT: new})
         for column in new:
-            self.schemas.context.warn(
-                f"the default of {name}.{column} gives the time in UTC, not in the server's zone "
-                f"{self.db.server_zone}; give the column a type with a time zone, or name the zone in its default"
+            self.schemas.context.report(
+                as_warning(
+                    f"the default of {name}.{column} gives the time in UTC, not in the server's zone "
+                    f"{self.db.server_zone}; give the column a type with a time zone, or name the zone in its default"
+                )
             )
 
     def _select_new_fields(self, name: str, fields: Iterable[str]) -> set[str]:

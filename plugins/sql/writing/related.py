@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, PluginContext, RunSummary
 from plugins.catalog.capabilities import References
@@ -91,7 +92,7 @@ class RelatedTables:
 
         await publish_runs([self._create_publisher(schemas, name, run) for name, run in runs.items()], move_rows)
         for warning in warnings:
-            self.context.warn(warning)
+            self.context.report(as_warning(warning))
 
     def _create_publisher(self, schemas: SchemaManager, name: str, run: RunSummary) -> SqlPublisher:
         db = self.db

@@ -5,6 +5,7 @@ A sequence is never moved back. MySQL's AUTO_INCREMENT and SQLite's rowid follow
 
 from collections.abc import Iterable
 
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Permanent
 from plugins.sql.database import Database, TableSequence
 from plugins.sql.writing.schema_manager import SchemaManager
@@ -24,7 +25,10 @@ async def advance_sequences(
         except Permanent as error:
             if error.code != "permission":
                 raise
-            schemas.context.warn(
-                f"the sequence {sequence.name} may be behind the values of {name}.{sequence.column}, so an INSERT may "
-                f"fail with a duplicate key; grant {db.sequence_privileges} on the sequence, and run the task again"
+            schemas.context.report(
+                as_warning(
+                    f"the sequence {sequence.name} may be behind the values of {name}.{sequence.column}, so an INSERT "
+                    f"may fail with a duplicate key; grant {db.sequence_privileges} on the sequence, and run the task "
+                    "again"
+                )
             )

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from collect_node._data import types
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.evolution import SPELLED_KINDS
-from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice, as_warning
 from collect_node._plugin.tables import (
     DELETED_AT,
     OnDelete,
@@ -554,7 +554,7 @@ class RowTransfer:
         """Remove the keys that another task has written since from a quoted key table, so that their rows stay."""
         overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
         if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
-            self._schemas.context.warn(explain_kept_rows(f"table {name!r}", has_active_writer=True))
+            self._schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}", has_active_writer=True)))
             await self._db.execute(f"DELETE {overwritten}")
 
     async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:
@@ -566,7 +566,7 @@ class RowTransfer:
         if missed > 0:
             context = self._schemas.context
             remedy = "" if await self._ownership.is_table_shared(name) else str(context.refresh)
-            context.warn(explain_missed_deletes(f"table {name!r}", missed, remedy))
+            context.report(as_warning(explain_missed_deletes(f"table {name!r}", missed, remedy)))
 
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
         if not (columns := await self._schemas.describe_columns(name)):

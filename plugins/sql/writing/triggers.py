@@ -7,6 +7,7 @@ changed it, the staged rows are written once more, as an ordinary update. What d
 import re
 from collections.abc import Collection, Mapping, Sequence
 
+from collect_node._plugin.notices import as_warning
 from plugins.sql.database import Database, Row, find_assigned_columns
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.schema_manager import SchemaManager
@@ -91,9 +92,11 @@ async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableM
 async def warn_of_skipped_rows(schemas: SchemaManager, name: str) -> None:
     """Warn if a trigger appears to drop new rows. It is for writes that cannot be compared afterwards."""
     if (await schemas.read_write_rules(name)).skips_rows:
-        schemas.context.warn(
-            f"a trigger of table {name} may skip new rows, which then count as written although they are not stored; "
-            "to get them as dead letters, let the trigger raise an error"
+        schemas.context.report(
+            as_warning(
+                f"a trigger of table {name} may skip new rows, which then count as written although they are not "
+                "stored; to get them as dead letters, let the trigger raise an error"
+            )
         )
 
 
@@ -104,7 +107,9 @@ async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, f
         if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
             assigned |= set(re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower()))
         if columns := sorted(field for field in fields if field.lower() in assigned):
-            schemas.context.warn(
-                f"the trigger {trigger} of table {name} sets {', '.join(columns)}, so the copy may differ from its "
-                f"source; {_REMEDY}"
+            schemas.context.report(
+                as_warning(
+                    f"the trigger {trigger} of table {name} sets {', '.join(columns)}, so the copy may differ from its "
+                    f"source; {_REMEDY}"
+                )
             )

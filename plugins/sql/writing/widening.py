@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from collect_node._data import types
 from collect_node._data.values import convert_value
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.time_zones import TableZones
 from collect_node.plugin import CollectError, Field, Type
 from plugins.shared.tables.names import INTERNAL_PREFIX
@@ -144,7 +145,7 @@ class WidenedColumns(SinkPart):
         # A warning is cut off after 300 characters, so these parts are brief.
         change = f"column {old.name} of table {table} was widened from {held or old.type} to text for a later value"
         remedy = "to choose the type of a new column, name it in the sink's `types`"
-        self.schemas.context.warn("; ".join(filter(None, (change, spelling, remedy))))
+        self.schemas.context.report(as_warning("; ".join(filter(None, (change, spelling, remedy)))))
 
     async def store_claims(self, table: str, claims: Collection[ColumnClaim]) -> None:
         """Add claims. The claim of a widening replaces those of an earlier widening of the same column."""

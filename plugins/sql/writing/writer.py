@@ -24,6 +24,7 @@ from collect_node._data.types import NULL, TEXT, Type
 from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.data import EncodedRows, list_batch_fields
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.tables import DELETED_AT, OnDelete, build_taken_error, explain_kept_rows
 from collect_node.grouping import chunk_by_count
@@ -263,7 +264,7 @@ class ShardWriter(SinkPart):
             return
         if reason := await self.db.catalog.explain_missing_rollback(self.schemas.schema, name):
             risk = "leave a transaction half applied" if self._key else "store rows twice"
-            self.schemas.context.warn(f"a crash can {risk}: {reason}")
+            self.schemas.context.report(as_warning(f"a crash can {risk}: {reason}"))
 
     async def _join_shared_table(self, name: str) -> None:
         """Raise Permanent if another task fills the table, unless this run is an upsert or a plain append."""
@@ -382,7 +383,7 @@ class ShardWriter(SinkPart):
         if deleted:
             may_hit_other_tasks = self.on_delete != "keep" and not (self.staged or self.schemas.scope)
             if may_hit_other_tasks and await self.state.find_other_writer(name):
-                self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+                self.schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}")))
             else:
                 writes += await self._prepare_deletions(name, replace(batch, records=deleted))
 
@@ -394,7 +395,7 @@ class ShardWriter(SinkPart):
             return []
         if not self.staged and await self.ownership.is_table_shared(name):
             if not batch.is_only_version or await self._has_any_key(name, batch):
-                self.schemas.context.warn(explain_kept_rows(f"table {name!r}"))
+                self.schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}")))
             return []
         return await self._prepare_deletions(name, batch)
 

@@ -10,6 +10,7 @@ import contextlib
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import (
     Checkpoint,
@@ -283,7 +284,7 @@ class _ReceivedRun:
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published rows are missing: {missing}", code="sink-behind")
-                self._plugins.notices.warn(describe_missing_rows(self._plugins.info, missing))
+                self._plugins.notices.report(as_warning(describe_missing_rows(self._plugins.info, missing)))
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
@@ -493,12 +494,12 @@ class _ReceivedRun:
         summary = _summarize_run(self._context, self._head.records)
         # Dead letters, at the site or here, are absent from the run, but their rows must not be deleted for that.
         if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():
-            self._plugins.notices.warn(DELETES_HELD_BACK)
+            self._plugins.notices.report(as_warning(DELETES_HELD_BACK))
             summary = replace(summary, replaces=False)
         run = self._run
         is_refresh = run.replaces and run.task_mode == "incremental" and not run.changes
         if is_refresh and run.mode == "upsert" and self._follows_unpublished_run:
-            self._plugins.notices.warn(describe_stale_rows(self._plugins.info))
+            self._plugins.notices.report(as_warning(describe_stale_rows(self._plugins.info)))
 
         await self._sink.plugin.publish(summary)
         self._report_notices()

@@ -21,10 +21,12 @@ from collect_node._plugin.faults import (
     Fault,
 )
 from collect_node._plugin.notices import REWIND, Notice
+from collect_node._plugin.outcomes import DISMISSIBLE, DOUBT, NoticeRules
 from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Source
 from collect_node.plurals import format_count
 from collect_node.schema.sites import TaskReport
+from collect_node.schema.spec import Expectations
 from collect_node.schema.tasks import QUARANTINED, ChangeTable, ErrorEntry, Run, Task
 from node.spec.units import format_duration
 from plugins.catalog.traits import TRAITS, get_traits
@@ -85,6 +87,11 @@ def redact_error(task: Task, code: str, text: str, fault: Fault | None, *, place
         details.append(f"the server answers with the status {code[5:]}")
 
     cause = _name_cause(task, fault.code or code)
+    if notice := DISMISSIBLE.get(fault.notice):
+        rules = NoticeRules(msgspec.convert(task.spec.get("expect", {}), Expectations).dismissed)
+        outcome = ", so the earlier result stays" if fault.code == DOUBT else ""
+        cause = f"{notice.summary}{outcome}; to accept this, {rules.suggest_dismissal(notice.kind)}"
+        details = []
     if details:
         cause += f" ({', '.join(details)})"
     if FULL_REFRESH in fault.remedies:

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from pyroaring import BitMap
 
 from collect_node._plugin.context import NO_CACHE, TARGET
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -107,7 +108,7 @@ class TargetsSource(OneResultSource):
 
         groups = group_by_host(self._spec.source, targets)
         if not groups:
-            self._task.notices.warn("the list of targets is empty, so nothing was changed")
+            self._task.notices.report(as_warning("the list of targets is empty, so nothing was changed"))
         count = min(request.hints.get("shards", 1), MAX_SHARDS)
         # Only the shard of a site knows when its last request was sent.
         parts = deal_targets(groups, count, keeps_hosts_whole=self._visits_sites)
