@@ -457,9 +457,9 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     **HTTP sources**
 
     - `expects_one_record`: The task declares that a single record is data, whatever it looks like.
-    - `job_name`: A name that all runs of this task share, or all tasks of its task batch. It is "" for a task that
-      runs once and alone.
-    - `has_siblings`: Other lines of a list, slices of a range or tasks of a task batch ask the same API.
+    - `sibling_group`: A name that the targets of a list, the slices of a range or the tasks of a task batch share,
+      because they ask the same API. It is "" for any other task.
+    - `page_end`: For a target that is a page of an API, the page or offset of the next target, as in "page=5".
     - `discards_records`: Nothing uses the records, so only the requests matter.
     - `max_download`: The most bytes that the plugin may copy from one response into a temporary file.
 
@@ -513,8 +513,8 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
 
     expects_one_record: bool = False
-    job_name: str = ""
-    has_siblings: bool = False
+    sibling_group: str = ""
+    page_end: str = ""
     discards_records: bool = False
     max_download: int = MAX_DOWNLOAD
 

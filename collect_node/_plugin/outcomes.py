@@ -48,7 +48,9 @@ INCOMPLETE_ANSWER = _define_doubt("incomplete-answer", "an API says that its ans
 NESTED_PAGES = _define_doubt("nested-pages", "a list within the answer of an API has further pages")
 SHIFTED_PAGES = _define_doubt("shifted-pages", "rows have moved between the pages of an API while they were read")
 ERROR_PAGE = _define_doubt("error-page", "a response with status 200 has no rows, and looks like an error")
-STRAY_ROW = _define_doubt("stray-row", "the only row of a run shares no column with the table to which it is added")
+STRAY_ROW = _define_doubt(
+    "stray-row", "the only row of a run looks like an error message, and not like the stored rows"
+)
 
 # Web sites
 CRAWL_LIMIT = _define_doubt("crawl-limit", "a crawl has stopped at a limit that the task does not state")

@@ -42,6 +42,9 @@ ROW_LABEL = re.compile(r"\(row [0-9]+\)")
 """Matches the label, such as "(row 7)", of a target whose entry in the list has no valid id. It never yields rows."""
 _ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
+PAGE_END_FIELD = "_page_end"
+"""The field of a target that is a page of an API, with its `InternalContext.page_end`. A failed entry keeps it."""
+_PAGE_END = re.compile(r"\S{1,40}=[0-9]{0,7}")
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True):
@@ -96,6 +99,8 @@ class ListBuilder:
         present = (field for field in self._used if field in self._required or row.get(field, "") is not None)
         try:
             target = Target(name, {field: self._read_field(row, field) for field in present})
+            if _PAGE_END.fullmatch(str(row.get(PAGE_END_FIELD))):
+                target.fields[PAGE_END_FIELD] = row[PAGE_END_FIELD]
         except ValueError as error:
             target = Target(name, error=str(error))
         if self._targets.setdefault(name, target) != target:

@@ -4,7 +4,7 @@ A choice is a plain option, so the pages are then read and checked as if the tas
 page, and holds for the rest of the run: for later parents and windows and, through the position, after a restart.
 
 A list of a usual page size that says nothing of further pages may be complete, or cut off. If no request tells which,
-that is a note and not a warning, because most such lists are complete.
+that is a note and not a doubt, because most such lists are complete.
 
 A POST is sent again only if its response has a token for further rows, which shows that it is a search.
 """
@@ -16,6 +16,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.outcomes import MISSING_PAGES
 from collect_node.plugin import Permanent
 from plugins.http.advice import format_options, list_settings, propose_body_options
 from plugins.http.conventions import Convention, asks_for_count, asks_for_one_page, list_conventions, looks_full
@@ -77,10 +79,10 @@ class Choices:
 
     """
 
-    def __init__(self, stated: Endpoint, warn: Callable[[str], None], findings: Findings) -> None:
+    def __init__(self, stated: Endpoint, report: Callable[[NoticeText], None], findings: Findings) -> None:
         self._stated = stated
         self._findings = findings
-        self._warn = warn
+        self._report = report
         self._searching = asyncio.Lock()  # the first pages of several parents arrive at the same time
         self._has_searched = False
         self._longest = 0
@@ -126,6 +128,9 @@ class Choices:
             labels.append(self._caveat)
         return labels
 
+    def drop_caveat(self) -> None:
+        self._caveat = ""
+
     def has_no_rows(self, response: HttpResponse) -> bool:
         """Check for a first page that leaves its empty list out. It is neither a row nor an error."""
         if self._stated.records:
@@ -136,9 +141,12 @@ class Choices:
         """Decide whether a response is one row because it has the sink's key. Warns if it might be an envelope."""
         row = None if self.endpoint.records else find_keyed_row(response, key)
         if row is not None and row.rival:
-            self._warn(
-                f"the response was stored as one row, but its list {row.rival} may have the key {', '.join(key)} too; "
-                f'set records = "@" to confirm that, or records = "{row.rival}" if the list holds the rows'
+            self._report(
+                as_warning(
+                    f"the response was stored as one row, but its list {row.rival} may have the key {', '.join(key)} "
+                    "too; "
+                    f'set records = "@" to confirm that, or records = "{row.rival}" if the list holds the rows'
+                )
             )
         return row is not None
 
@@ -231,10 +239,13 @@ class Choices:
 
     async def _report_failed_search(self, first: Sample, prober: Prober) -> None:
         if parameter := await prober.find_effective_parameter():
-            self._warn(
-                f"rows may be missing: the parameter {parameter} brings other rows, but they do not exactly continue "
-                f"the first page; set it in params to {_PAGING_VALUES}, as the API expects. If the first page is "
-                'enough, set next = ""'
+            self._report(
+                MISSING_PAGES.attach(
+                    f"{first.response.request}: the parameter {parameter} brings other rows, but they do not exactly "
+                    "continue the first page",
+                    f"set it in params to {_PAGING_VALUES}, as the API expects. If the first page is enough, set next "
+                    '= ""',
+                )
             )
         elif not prober.has_found_end:
             self._note_full_page(first)
@@ -284,9 +295,11 @@ class Choices:
 
         self.advice = format_options(options)
         if hint is None:  # otherwise the paginator reports it
-            self._warn(
-                f"the API has more than the {content.count:,} rows that the request asks for; to read all, set "
-                f'{self.advice}. If these are enough, set next = ""'
+            self._report(
+                as_warning(
+                    f"the API has more than the {content.count:,} rows that the request asks for; to read all, set "
+                    f'{self.advice}. If these are enough, set next = ""'
+                )
             )
         return None
 

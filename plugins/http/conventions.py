@@ -138,6 +138,18 @@ def asks_for_one_page(response: HttpResponse) -> bool:
     return any(map(is_page_or_offset, names))
 
 
+def skips_first_page(response: HttpResponse) -> bool:
+    """Check whether the request names a page or an offset beyond the first row."""
+    query = response.request.url.query
+    return any(
+        is_page_or_offset(name) and re.fullmatch(r"\d{1,7}", value) and int(value) > 1 for name, value in query.items()
+    )
+
+
+def is_offset(parameter: str) -> bool:
+    return _OFFSET_NAME.fullmatch(normalize_name(parameter)) is not None
+
+
 def is_page_or_offset(parameter: str) -> bool:
     name = normalize_name(parameter)
     return bool(_PAGE_NAME.fullmatch(name) or _OFFSET_NAME.fullmatch(name))

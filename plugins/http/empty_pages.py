@@ -7,7 +7,8 @@ judges later pages, because only it knows whether the pages before were complete
 import re
 from collections.abc import Sequence
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
+from collect_node._plugin.outcomes import ERROR_PAGE
 from collect_node._plugin.remedies import Phrase, SetOption
 from collect_node.plugin import Permanent, PluginContext
 from plugins.http.answer import ResponseRule, find_matching_rule
@@ -18,7 +19,6 @@ from plugins.http.page_status import (
     UsualStatus,
     announces_success,
     find_status_change,
-    read_status,
 )
 from plugins.http.records import PageContent
 from plugins.http.sign_in import LoginRefusal
@@ -81,7 +81,7 @@ class EmptyPages:
         """Remember the code of a page that has data. Raises Permanent if that data is only the detail of an error."""
         envelope = read_envelope_with_detail(response.document)
         if envelope is not None:
-            is_doubtful = find_status_change(response.document, {}) and not announces_success(envelope.message)
+            is_doubtful = find_status_change(response.document, {}) and not announces_success(envelope)
             usual = await (self._usual.wait_for_status() if is_doubtful else self._usual.find_status())
             change = find_status_change(response.document, usual) if usual else None
             if change and not self._is_declared_data(response):
@@ -96,7 +96,7 @@ class EmptyPages:
             await self._usual.record_page(response.document)
 
     async def check_first_page(self, response: HttpResponse, *, expects_list: bool = False) -> None:
-        """Raise Permanent if a first page without data has an unusual code. Warn if it cannot be told from an error."""
+        """Raise Permanent if a first page without data has an unusual code, or cannot be told from an error."""
         if self._is_declared_data(response):
             return
         envelope = read_status_envelope(response.document)
@@ -106,32 +106,24 @@ class EmptyPages:
 
         if envelope is None:
             if change and change.is_error:
-                self._warn_of_status(response, change)
+                self._doubt_status(response, change, may_be_data=False)
             return
 
         lacks_list = expects_list and not envelope.has_data_field
         if change and (usual is not None or lacks_list):
             raise _build_status_error(response, change, may_be_data=not envelope.has_data_field)
-        if usual is None and (envelope.has_data_field or lacks_list) and not announces_success(envelope.message):
-            self._warn_of_unknown_status(response, envelope, change)
+        if usual is not None or announces_success(envelope):
+            return
 
-    def _warn_of_unknown_status(
-        self, response: HttpResponse, envelope: StatusEnvelope, change: StatusChange | None
-    ) -> None:
-        """Warn of a response that may be an error, while no page with rows has shown the usual code."""
-        if change is None and not envelope.has_list:  # even a 0 may be an error, and most successes have a list
-            change = find_status_change(response.document, dict.fromkeys(read_status(response.document)))
-        if change is not None:
-            self._warn_of_status(response, change)
+        # No page with rows has shown the usual code. Without a field for data, a word such as "UP" may be the answer.
+        if change and (envelope.has_data_field or _is_error_number(envelope, change)):
+            self._doubt_status(response, change, may_be_data=not envelope.has_data_field)
+        elif (envelope.has_data_field or lacks_list) and not envelope.has_list:  # beside a usual 1, a 0 is an error
+            self._context.report(as_note(f"the response has no rows: {response.excerpt[:80]}"))
 
-    def _warn_of_status(self, response: HttpResponse, change: StatusChange) -> None:
-        self._context.report(
-            as_warning(
-                f"rows may be missing: the response has none, and {change}: {response.excerpt[:80]}; if that is no "
-                "error, "
-                f'{change.format_rule("ignore")}, and otherwise the action "fail"'
-            )
-        )
+    def _doubt_status(self, response: HttpResponse, change: StatusChange, *, may_be_data: bool) -> None:
+        problem = f"{response.request}: the response has no rows, and {change}: {response.excerpt[:120]}"
+        self._context.report(ERROR_PAGE.attach(problem, _suggest_remedies(change, may_be_data=may_be_data)))
 
     # ---- logins
 
@@ -148,7 +140,7 @@ class EmptyPages:
 
         usual = usual or await self._usual.find_status()
         change = find_status_change(response.document, usual or {})
-        if change is None or (usual is None and announces_success(envelope.message)):
+        if change is None or (usual is None and announces_success(envelope)):
             return None
         # Each API has its own code for an expired token. So any error is worth one login, if a request may be repeated.
         is_certain = _is_unauthorized(envelope) or _LOGIN_WORDS.search(envelope.message) is not None
@@ -181,11 +173,20 @@ def _is_unauthorized(envelope: StatusEnvelope) -> bool:
     return not envelope.may_be_log_entry and any(str(code) == "401" for code in envelope.codes.values())
 
 
-def _build_status_error(response: HttpResponse, change: StatusChange, *, may_be_data: bool) -> Permanent:
+def _is_error_number(envelope: StatusEnvelope, change: StatusChange) -> bool:
+    return str(change.value).lstrip("-").isdigit() and not envelope.may_be_log_entry
+
+
+def _suggest_remedies(change: StatusChange, *, may_be_data: bool) -> str:
     remedy = change.suggest_rules()
     if may_be_data:
         remedy += f". If the response is data, {SetOption('expect.records', 1)}"
+    return remedy
+
+
+def _build_status_error(response: HttpResponse, change: StatusChange, *, may_be_data: bool) -> Permanent:
     return Permanent(
-        f"{response.summary}; the response has no rows, and {change} is not the code of those that have; {remedy}",
+        f"{response.summary}; the response has no rows, and {change} is not the code of those that have; "
+        f"{_suggest_remedies(change, may_be_data=may_be_data)}",
         code=f"http-{response.status}",
     )

@@ -14,7 +14,8 @@ from yarl import URL
 
 from collect_node._data.exact_json import to_text
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import MISSING_PAGES
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from plugins.http.answer import (
     MAX_WAIT_IN_JOB,
@@ -27,17 +28,19 @@ from plugins.http.body import USE_CRAWL, WEB_PAGE
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
-from plugins.http.conventions import Convention
+from plugins.http.conventions import Convention, asks_for_one_page
 from plugins.http.empty_pages import EmptyPages
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
 from plugins.http.lists import choose_records
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import UsualStatus
+from plugins.http.page_tasks import trim_to_page_end
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import MAX_FINDINGS, Finding, Sample
-from plugins.http.records import PageContent, extract_content, may_be_error, split_items
+from plugins.http.records import PageContent, extract_content, may_be_error, reject_plain_value, split_items
 from plugins.http.request import HttpRequest, describe_url
+from plugins.http.row_counts import count_missing_rows
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import PAGING_PLACEHOLDERS, TemplateValues, render_params, render_template, render_url
@@ -50,12 +53,24 @@ PAST_END_STATUSES = frozenset({400, 416, 422})
 MISSING_PAGE_STATUSES = frozenset({404, 416})
 """These statuses say that a page does not exist. Other errors may also be about a link or cursor that is not valid."""
 USUAL_COUNTERS = frozenset({"page", "page[number]", "offset", "page[offset]", "skip", "$skip"})
+MAX_CAUSE_LENGTH = 300
+"""The characters of a refusal that a doubt quotes, so that its reason still fits."""
 _WHOLE_DOCUMENT = Selector("@")
 _COUNTER = re.compile(r"\{(page|offset)(:\d+)?\}")
 
 
 class ApiPage(msgspec.Struct):
-    """The records of one page. `next`: the state of the next page; None: this was the last one."""
+    """One page of an API.
+
+    Attributes:
+        next: The state of the next page; None if this was the last one.
+        next_response: The next page, if the search for the paging has requested it. A token may be valid only once.
+        total, cutoff, missing: As in `Advance`. Whoever uses the page must report its `cutoff`.
+        is_nested: Whether the total counts a list that holds the records, and not the records themselves.
+        is_numbered: Whether it was requested by a number or an offset, so that a change of the list moves its rows.
+        can_reread: Whether its request only reads.
+
+    """
 
     records: list[Record] = []
     rejected: list[Rejected] = []
@@ -63,12 +78,24 @@ class ApiPage(msgspec.Struct):
     size: int = 0
     not_finite: int = 0
     next_response: HttpResponse | None = None
-    """The next page, if the search for a way of paging has requested it. A token may be valid only once."""
+    total: int | None = None
+    cutoff: NoticeText | None = None
+    missing: int = 0
+    is_nested: bool = False
+    is_numbered: bool = False
+    can_reread: bool = False
 
     @property
     def items(self) -> list[Any]:
-        """What a parent's page holds: records, or plain values such as ids."""
+        """What the page holds: records, or for a parent also plain values such as ids."""
         return self.records or [item.raw for item in self.rejected]
+
+    def replace_items(self, items: list[Any]) -> None:
+        others = self.rejected if self.records else []
+        self.records = [item for item in items if isinstance(item, dict)]
+        reasons = {id(item.raw): item for item in self.rejected}
+        plain = (item for item in items if not isinstance(item, dict))
+        self.rejected = others + [reasons.get(id(item)) or reject_plain_value(item) for item in plain]
 
 
 class EndpointReader:
@@ -87,7 +114,7 @@ class EndpointReader:
         shared = {} if client.context.shared is None else client.context.shared
         if Finding not in shared:
             shared[Finding] = FIFOCache(MAX_FINDINGS)
-        self.choices = Choices(endpoint, client.context.warn, shared[Finding])
+        self.choices = Choices(endpoint, client.context.report, shared[Finding])
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
         self._has_repeated_probe = False
@@ -108,12 +135,15 @@ class EndpointReader:
         self._is_callback = is_action and client.context.internal.discards_records
         """The request is sent only for its effect, so no body of a response is a reason to send it again."""
 
-        # The siblings of a task have other URLs, but their codes are those of one API.
-        address = str(home) if client.context.internal.has_siblings else endpoint.url
-        name = f"{options.stream} {options.endpoints.index(endpoint)} {endpoint.method} {address}"
-        has_siblings = client.context.internal.has_siblings or endpoint is not options.endpoints[0]
-        usual = UsualStatus(client.context, name, has_siblings=has_siblings)
+        has_siblings = bool(client.context.internal.sibling_group) or endpoint is not options.endpoints[0]
+        usual = UsualStatus(client.context, endpoint, home, has_siblings=has_siblings)
+        self._page_end = client.context.internal.page_end if self._yields_rows else ""
         self._empty_pages = EmptyPages(client.context, endpoint.response_actions, usual)
+
+    @property
+    def has_key(self) -> bool:
+        """Whether the rows of this endpoint go to a sink that upserts them by a key."""
+        return bool(self._key)
 
     async def read_page(
         self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
@@ -126,12 +156,8 @@ class EndpointReader:
         if response is None:
             response = await self._request_page(choices.endpoint, choices.paging, state, values)
         self._written_links.pop(state.get("url", ""), None)
-        if self._classify_page(response, state) == "ignore":
-            if reason := self._explain_expected_page(response, state):
-                self._client.context.report(
-                    as_warning(f"rows may be missing: the pages ended at an ignored status {response.status}: {reason}")
-                )
-            return ApiPage(size=len(response.body))
+        if end := self._find_early_end(response, state):
+            return end
 
         if self._is_callback:
             return ApiPage([{"status": response.status}], size=len(response.body))
@@ -153,10 +179,12 @@ class EndpointReader:
         )
 
         second = None
-        if not state:
+        if not state and not self._page_end:
             may_probe = self._is_read_only and self._is_at_home(response.request.url)
             probe = functools.partial(self._probe, values) if may_probe else None
             second = await choices.choose_paging(Sample(response, content), probe)
+            if values.get("since") is not None:  # the next run asks for the rest
+                choices.drop_caveat()
         page = self._build_page(state, values, Sample(response, content))
         page.next_response = second
         if not response.has_undecodable_lines:
@@ -178,23 +206,55 @@ class EndpointReader:
     def _build_page(self, state: PageState, values: TemplateValues, sample: Sample) -> ApiPage:
         response, content = sample
         choices = self.choices
-        taken, following, warnings = choices.paging.advance_page(state, response, content, advice=choices.advice)
-        for warning in warnings:
-            self._client.context.report(as_warning(warning))
+        is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
+        advance = choices.paging.advance_page(state, response, content, advice=choices.advice, is_accepted=is_accepted)
+        if self._page_end:
+            advance = trim_to_page_end(advance, state, response, self._page_end)
+        for notice in advance.notices:
+            self._client.context.report(notice)
 
-        if following is not None:
-            self._remove_own_params(following, response.request, values)
-        records, rejected = split_items(content.header + taken, choices.endpoint.columns, text=response.format == "csv")
+        if advance.following is not None:
+            self._remove_own_params(advance.following, response.request, values)
         if count := response.duplicate_keys:
             self._client.context.count_changed_values("any field", DUPLICATE_KEY, count)
-        return ApiPage(records, rejected, following, len(response.body), len(response.not_finite))
+        page = self._describe_response(response, state, advance.cutoff)
+        page.records, page.rejected = self._split_items(response, content.header + advance.taken)
+        page.next = advance.following
+        page.total = advance.total
+        page.missing = advance.missing
+        page.not_finite = len(response.not_finite)
+        page.is_nested = content.is_nested and len(content.items) != len(content.entries)
+        return page
+
+    def _describe_response(self, response: HttpResponse, state: PageState, cutoff: NoticeText | None) -> ApiPage:
+        """Return a page without rows. A first page is not known to be numbered, because no page comes before it."""
+        is_numbered = bool(state) and (self.choices.paging.kind in ("page", "offset") or asks_for_one_page(response))
+        return ApiPage(size=len(response.body), cutoff=cutoff, is_numbered=is_numbered, can_reread=self._is_read_only)
+
+    def _split_items(self, response: HttpResponse, items: list[Any]) -> tuple[list[Record], list[Rejected]]:
+        return split_items(items, self.choices.endpoint.columns, text=response.format == "csv")
+
+    async def reread_page(self, address: PageState, values: TemplateValues) -> ApiPage:
+        """Request a page again, past the cache. Only its rows and its total are filled in."""
+        choices = self.choices
+        endpoint = add_options(choices.endpoint, {"cache": None} if choices.endpoint.cache is not None else {})
+        response = await self._request_page(endpoint, choices.paging, address, values, has_worked=True)
+        is_gone = bool(address) and response.status in MISSING_PAGE_STATUSES | PAST_END_STATUSES  # a shorter list
+        if is_gone or classify_response(response, endpoint.response_actions, self._client.context.clock()) == "ignore":
+            return ApiPage()
+
+        self._check_readable(response)
+        content = self._extract_content(response, first=False)
+        content = await self._empty_pages.check_page(response, content, is_first=True, expects_list=True)
+        records, rejected = self._split_items(response, content.header + content.items)
+        return ApiPage(records, rejected, total=choices.paging.read_total(response, content))
 
     async def check_first_request(self, values: TemplateValues) -> None:
         """Request the first page, and raise unless the API answers with a document."""
         if self._is_callback:  # the run would send it a second time
             return
         response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values, has_worked=True)
-        if self._classify_page(response, {}) == "accept":
+        if self._find_early_end(response, {}) is None:
             self._check_readable(response)
             self._refuse_expired_login(response)
 
@@ -278,25 +338,34 @@ class EndpointReader:
     def _is_at_home(self, url: URL) -> bool:
         return self._home is None or is_same_origin(self._home, url)
 
-    def _classify_page(self, response: HttpResponse, state: PageState) -> str:
-        """Return "accept" or "ignore" for the page with this state, or raise."""
+    def _find_early_end(self, response: HttpResponse, state: PageState) -> ApiPage | None:
+        """Return the last page, which has no rows, if the status of a response ends the pages. Raises its error."""
         try:
-            return classify_response(response, self._endpoint.response_actions, self._client.context.clock())
+            if classify_response(response, self._endpoint.response_actions, self._client.context.clock()) == "accept":
+                return None
+            cause = f"{response.request}: the pages ended at an ignored status {response.status}"
         except Permanent as error:
             may_be_past_end = bool(state) and response.status in PAST_END_STATUSES
             if response.status != 404 and not may_be_past_end:
                 raise
             if self.choices.paging.is_past_end(state, refused=response.status not in MISSING_PAGE_STATUSES):
-                return "ignore"
-            if reason := self._explain_expected_page(response, state):  # to ignore the status would lose rows
-                raise Permanent(f"{error}; {reason}", code=error.code, fault=error.fault) from None
-            rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
-            raise Permanent(
-                f"{error}; if this means that there are no rows, set {rule}", code=error.code, fault=error.fault
-            ) from None
+                return self._describe_response(response, state, None)
+            if not self._explain_expected_page(response, state):
+                rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
+                raise Permanent(
+                    f"{error}; if this means that there are no rows, set {rule}", code=error.code, fault=error.fault
+                ) from None
+            cause = response.summary
 
-    def _explain_expected_page(self, response: HttpResponse, state: PageState) -> str:
-        """Explain why a response without records is not the end of the pages; "" if it may be."""
+        page = self._describe_response(response, state, None)
+        if expected := self._explain_expected_page(response, state):
+            reason, remedy = expected
+            page.cutoff = MISSING_PAGES.attach(f"{cause[:MAX_CAUSE_LENGTH]}: {reason}", remedy)
+            page.missing = count_missing_rows(state, state["total"]) if "read" in state else 0
+        return page
+
+    def _explain_expected_page(self, response: HttpResponse, state: PageState) -> tuple[str, str] | None:
+        """Return why a response without records is not the end of the pages, and a remedy. None if it may be."""
         rule = find_matching_rule(response, self._endpoint.response_actions)
         is_known_end = response.status in MISSING_PAGE_STATUSES or (rule is not None and rule.when is not None)
         return self.choices.paging.explain_expected_page(state, refused=response.status >= 400 and not is_known_end)

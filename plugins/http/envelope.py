@@ -4,7 +4,7 @@ Hints are recognised by their conventional names, at any depth and in headers. N
 without punctuation, so `next_page`, `nextPage` and `X-Next-Page` are the same.
 
 A hint is *certain* if its name can only be about paging and it stands near the records. Other hints, such as `count` or
-`cursor`, are uncertain: they lead to a warning and not to an error, and a certain hint overrules them.
+`cursor`, are uncertain, and a certain hint overrules them.
 
 These are never hints: the fields of the records, the total of a business object such as an order, what belongs to
 another list in the same response, and tokens for the next synchronisation.
@@ -185,6 +185,12 @@ class Envelope:
     def is_last_page(self) -> bool:
         """Whether the response says for certain that no page follows."""
         return {hint.value for hint in self._select_hints(Kind.MORE) if hint.certain} == {False}
+
+    @property
+    def names_no_next_page(self) -> bool:
+        """Whether the response has a place for the link or the flag of a next page, and leaves it empty."""
+        has_empty_token = any(hint.certain and not hint.value for hint in self._select_hints(Kind.TOKEN))
+        return has_empty_token or self.is_last_page or (self._has_page_links and self.find_link() is None)
 
     def find_flag(self, kind: Kind) -> Hint | None:
         """Return a flag of this kind that is true. It is uncertain if another flag says that no page follows."""

@@ -7,17 +7,21 @@ is none).
 """
 
 import asyncio
+import functools
 from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
+from collect_node._plugin.notices import NoticeText
 from collect_node.plugin import CollectError, Dropped, Permanent
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.fetch import HttpResponse
 from plugins.http.paging import PageState, RepeatGuard
+from plugins.http.row_counts import COUNT_KEYS
 from plugins.http.selector import Selector
 from plugins.http.session import MAX_CONNECTIONS
+from plugins.http.shifts import TRAIL_KEY, PageJoiner
 from plugins.http.template import TemplateValues
 from plugins.shared.concurrency import cancel_and_wait
 
@@ -42,7 +46,12 @@ class NestedEndpoints:
     """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
     def __init__(
-        self, levels: Sequence[EndpointReader], extra_names: Iterable[str], *, concurrency: int | None
+        self,
+        levels: Sequence[EndpointReader],
+        extra_names: Iterable[str],
+        *,
+        concurrency: int | None,
+        report: Callable[[NoticeText], None],
     ) -> None:
         """Find out which values each level needs from its parent.
 
@@ -50,6 +59,7 @@ class NestedEndpoints:
             levels: The endpoints, the outermost parent first.
             extra_names: The placeholders of parents that the caller needs besides those in the requests.
             concurrency: The most requests at once, on all levels together.
+            report: Takes the doubts about the pages.
 
         """
         self._prefetched_parents = min(concurrency or DEFAULT_CONCURRENCY, MAX_CONNECTIONS) - 1
@@ -57,6 +67,7 @@ class NestedEndpoints:
             asyncio.Semaphore(concurrency) if concurrency else nullcontext()
         )
         self._levels = levels
+        self._report = report
 
         self._needs: list[set[str]] = [set() for _ in levels]
         """The placeholders that each level takes from its parent."""
@@ -82,7 +93,10 @@ class NestedEndpoints:
             await self._levels[0].check_first_request(values)
 
     def iter_pages(self, position: PageState, values: TemplateValues) -> AsyncGenerator[PageStep, None]:
-        """Yield the pages of the last level from `position` on. An empty page only moves the position."""
+        """Yield the pages of the last level from `position` on. An empty page only moves the position.
+
+        The caller must report the `cutoff` of each page.
+        """
         return self._iter_level(len(self._levels) - 1, position, values)
 
     async def _iter_level(
@@ -150,8 +164,12 @@ class NestedEndpoints:
         count = 0
         response = None
         repeats = RepeatGuard()
+        reread = functools.partial(self._reread_page, depth, values)
+        joiner = None
         while state is not None:
-            address = omit_keys(state, "read", "number", "status")  # the counts go on growing in a circle
+            address = omit_keys(
+                state, *COUNT_KEYS, "number", "status", TRAIL_KEY
+            )  # the counts go on growing in a circle
             if address == earlier:
                 raise Permanent(
                     "the pages form a circle: one of them leads to an earlier one; check the option next", code="paging"
@@ -167,9 +185,18 @@ class NestedEndpoints:
             first = None
             if self._levels[depth].is_paging_unstated:
                 repeats.check_rows(page.records)
+            if state or page.next is not None:  # most small tasks have one page
+                joiner = joiner or PageJoiner(start, reread, self._report, has_key=self._levels[depth].has_key)
+                await joiner.join_page(page, state)
+            if page.cutoff and depth < len(self._levels) - 1:  # the caller decides about the last level
+                self._report(page.cutoff)
             yield page, state
             state = page.next
             response = page.next_response
+
+    async def _reread_page(self, depth: int, values: TemplateValues, address: PageState) -> ApiPage:
+        async with self._request_semaphore:
+            return await self._levels[depth].reread_page(address, values)
 
     async def _read_page(
         self, depth: int, state: PageState, values: TemplateValues, response: HttpResponse | None = None

@@ -3,7 +3,7 @@
 APIs have their own codes for success, and write their messages in any language. So the code of a page without rows is
 compared with the *usual* one, which is that of the pages with rows. For a later page, that is the code of the page
 before, which its position keeps. A first page has none before it, so `UsualStatus` remembers the code of other first
-pages: in other parents, windows, slices, lines and tasks of a batch, and in earlier runs.
+pages: those of the same tenant and endpoint, whichever task has asked and whatever id or date its URL had.
 """
 
 import asyncio
@@ -16,11 +16,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 from cachetools import FIFOCache
+from yarl import URL
 
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import PluginContext
+from plugins.http.options import Endpoint
 from plugins.http.selector import format_keys, join_path
-from plugins.shared.records.status_envelopes import Code, Keys, read_codes, read_message
+from plugins.shared.records.status_envelopes import Code, Keys, StatusEnvelope, read_codes, read_message
 
 Status = dict[str, Code]
 """The codes of a response, by their paths."""
@@ -37,7 +39,19 @@ _CACHE_KIND = "status"
 
 _GOOD_STATUS = re.compile(r"20\d|ok|success|true|empty|done|end|completed?|finished", re.IGNORECASE)
 _FAILURE_FLAG = re.compile(r"err|fail", re.IGNORECASE)
-_END_WORDS = re.compile(r"\b(zero|no).?(more|result|data|record|row|item|content)|out.of.range", re.IGNORECASE)
+_HTTP_ERROR_CODE = re.compile(r"40[13]|429|5\d\d")
+"""No message turns one of these codes into the end of a list, or into a success."""
+_END_WORDS = re.compile(
+    r"\b(zero|no).?(more|result|data(?!.?base)|record|row|item|content)|^\S+ out.of.range|(page|offset).*out.of.range",
+    re.IGNORECASE,
+)
+_TROUBLE_WORDS = re.compile(
+    r"connect|server|internal|access|permission|denied|forbidden|expired|quota|credit|requests|calls|unavailable",
+    re.IGNORECASE,
+)
+"""With these, a message such as "no more requests today" is not about the rows."""
+_VARIABLE_SEGMENT = re.compile(r"(?<=/)(?!v\d+(/|$))[^/]*\d[^/]*")
+"""A part of a path that is an id or a date, and no version such as `v2`."""
 _ERROR_WORDS = re.compile(
     r"err|fail|invalid|denied|expired|limit|quota|unauthori|forbidden|unavailable|time.?out|^(40[013]|429|5\d\d)\b",
     re.IGNORECASE,
@@ -54,6 +68,10 @@ class StatusChange(NamedTuple):
 
     def __str__(self) -> str:
         return f"{join_path(self.keys)} = {self.value}"
+
+    @property
+    def is_http_error(self) -> bool:
+        return _HTTP_ERROR_CODE.fullmatch(str(self.value)) is not None
 
     def format_rule(self, action: str) -> str:
         """Return the remedy of giving the responses with this code an action, as a clause that begins with a verb."""
@@ -82,8 +100,10 @@ def find_status_change(document: Any, usual: Mapping[str, Any]) -> StatusChange 
         if str(value) == str(usual.get(path)) or _is_good_code(path, value, usual):
             continue
         words = f"{value} {read_message(document)}"
-        if not _END_WORDS.search(words):
-            return StatusChange(keys, value, is_error=bool(_ERROR_WORDS.search(words)))
+        change = StatusChange(keys, value, is_error=bool(_ERROR_WORDS.search(words)))
+        announces_end = _END_WORDS.search(words) and not _TROUBLE_WORDS.search(words)
+        if change.is_http_error or not announces_end:
+            return change
     return None
 
 
@@ -100,9 +120,10 @@ def _is_good_code(path: str, value: Code, usual: Mapping[str, Any]) -> bool:
     return _GOOD_STATUS.fullmatch(str(value)) is not None
 
 
-def announces_success(message: str) -> bool:
-    """Check for the message of a success. It only spares a warning while the usual code is unknown."""
-    return _SUCCESS_MESSAGE.fullmatch(message) is not None
+def announces_success(envelope: StatusEnvelope) -> bool:
+    """Check for the message of a success. It only spares a doubt while the usual code is unknown."""
+    has_error_code = any(_HTTP_ERROR_CODE.fullmatch(str(code)) for code in envelope.codes.values())
+    return not has_error_code and _SUCCESS_MESSAGE.fullmatch(envelope.message) is not None
 
 
 @dataclass(slots=True)
@@ -118,49 +139,58 @@ class UsualStatus:
     """Remembers the code of the pages of one endpoint that have rows.
 
     Args:
-        context: The plugin context of the source. Without a `job_name`, the code is remembered only by this object.
-        endpoint: Tells the endpoint from the others of that job.
+        context: The plugin context of the source. Its cache belongs to the tenant.
+        endpoint: The request, with its placeholders.
+        home: The origin of its server.
         has_siblings: Whether other requests for first pages may be under way, here or in other shards.
 
     """
 
-    def __init__(self, context: PluginContext, endpoint: str, *, has_siblings: bool) -> None:
+    def __init__(self, context: PluginContext, endpoint: Endpoint, home: URL | None, *, has_siblings: bool) -> None:
         self._cache = context.cache
-        self._key = f"{context.internal.job_name} {endpoint}" if context.internal.job_name else ""
         self._has_siblings = has_siblings
-        self._memory = _Memory()
+        path = _VARIABLE_SEGMENT.sub("*", endpoint.url.partition("?")[0].removeprefix(str(home)))
+        keys = [f"{endpoint.method} {home} {path}"]
+        # The targets of a list and the tasks of a batch ask one API, even if their paths differ by a name.
+        if context.internal.sibling_group:
+            keys.append(f"{endpoint.method} {home} {context.internal.sibling_group}")
 
-        if self._key and context.internal.has_siblings and context.shared is not None:
-            if UsualStatus not in context.shared:
-                context.shared[UsualStatus] = FIFOCache(MAX_REMEMBERED_APIS)
-            self._memory = context.shared[UsualStatus].setdefault(self._key, self._memory)
+        shared = {} if context.shared is None else context.shared
+        if UsualStatus not in shared:
+            shared[UsualStatus] = FIFOCache(MAX_REMEMBERED_APIS)
+        self._memories: dict[str, _Memory] = {key: shared[UsualStatus].setdefault(key, _Memory()) for key in keys}
 
     async def record_page(self, document: Any) -> None:
         """Remember the code of a response that has rows."""
-        memory = self._memory
         status = read_status(document)
         now = time.monotonic()
-        is_due = memory.stored_at is None or now > memory.stored_at + STORE_INTERVAL
-        memory.status = status
+        # Each task of a batch may have a path of its own, so its group alone decides when to store.
+        *_, widest = self._memories.values()
+        is_due = widest.stored_at is None or now > widest.stored_at + STORE_INTERVAL
+        for memory in self._memories.values():
+            memory.status = status
 
         # Most APIs have no code, and these never need the cache.
-        if status and self._key and is_due:
-            memory.stored_at = now
-            await self._cache.put(_CACHE_KIND, {self._key: msgspec.msgpack.encode(status)}, ttl=STATUS_TTL)
+        if status and is_due:
+            widest.stored_at = now
+            entries = dict.fromkeys(self._memories, msgspec.msgpack.encode(status))
+            await self._cache.put(_CACHE_KIND, entries, ttl=STATUS_TTL)
 
     async def find_status(self) -> Status | None:
         """Return the usual status, or None if no page with rows is known."""
-        if self._memory.status is not None or not self._key:
-            return self._memory.status
-        hits = await self._cache.get(_CACHE_KIND, [self._key])
-        return msgspec.msgpack.decode(hits[self._key], type=Status) if hits else self._memory.status
+        known = (memory.status for memory in self._memories.values() if memory.status is not None)
+        if (status := next(known, None)) is not None:
+            return status
+        hits = await self._cache.get(_CACHE_KIND, list(self._memories))
+        return next((msgspec.msgpack.decode(hits[key], type=Status) for key in self._memories if key in hits), None)
 
     async def wait_for_status(self) -> Status | None:
         """Do as `find_status`, but give the other requests a moment. A process waits only once for each API."""
+        *_, widest = self._memories.values()
         deadline = time.monotonic() + MAX_STATUS_WAIT
         while (status := await self.find_status()) is None:
-            if not self._has_siblings or self._memory.has_waited or time.monotonic() >= deadline:
-                self._memory.has_waited = True
+            if not self._has_siblings or widest.has_waited or time.monotonic() >= deadline:
+                widest.has_waited |= self._has_siblings
                 return None
             await asyncio.sleep(STATUS_POLL_INTERVAL)
         return status

@@ -6,9 +6,9 @@ shard resumes with exactly that page. For error messages, `"number"` counts the 
 
 The end. A page without records ends numbered pages, and so does a page that repeats the one before (`"was"` is its
 checksum), because some servers repeat it past the last page. Cursors and URLs end when there is no next one, or
-when the next one is the same again. A partial result must not look complete, so it is an error if the pages end
-although the response says that there is more: with a flag, or with a total that the records so far cannot have reached.
-`plugins.http.envelope` finds these hints. One that is not certain gives a warning instead.
+when the next one is the same again. A partial result must not look complete, so it is a doubt if the pages end
+although the response says that there is more: with a flag, a token, or a total of which a page is missing.
+`plugins.http.envelope` finds these hints.
 An empty page may also be an error. `"status"` keeps what `plugins.http.page_status` needs to notice that.
 
 An ignored status ends the pages too, but its response says nothing about them. So the state keeps what the page before
@@ -30,12 +30,13 @@ read again, from the first record that was not taken:
 If the second reading brings nothing new, the pages of this source simply differ in size. `"steady"` records that, and
 short pages are not read again. `"full"` is the largest number of records in one page so far.
 
-Sources that shrink. If the API gives a total, `"total"` keeps it, and `"read"` counts the entries so far. A
-total that falls between numbered pages, or that the pages do not reach, is a warning: totals may be estimates.
-A first page that has the whole total leaves only `"first_count"`, because its total may describe just that page.
+Totals. If the API gives a total, the state has the counts of `plugins.http.row_counts`. `plugins.http.shifts` deals
+with a total that changes. A first page that has the whole total leaves only `"first_count"`, because its total may
+describe just that page.
 """
 
 import dataclasses
+import functools
 import zlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple
@@ -44,12 +45,17 @@ import msgspec
 from yarl import URL
 
 from collect_node._data.exact_json import to_text
+from collect_node._plugin.notices import Notice, NoticeText, as_note
+from collect_node._plugin.outcomes import ERROR_PAGE, INCOMPLETE_ANSWER, MISSING_PAGES, NESTED_PAGES
 from collect_node.plugin import Permanent
+from collect_node.plurals import format_count
+from plugins.http.conventions import USUAL_PAGE_SIZES, skips_first_page
 from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_link, is_url
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import Endpoint
 from plugins.http.page_status import find_status_change, read_status
 from plugins.http.records import PageContent
+from plugins.http.row_counts import add_page_counts, count_missing_rows, lacks_page
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
 from plugins.http.urls import resolve_link
@@ -69,33 +75,56 @@ MAX_REPEATED_PAGES = 20
 CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
+ASK_FOR_LESS = "ask for less at once, for example with window"
+_ID_FIELDS = ("id", "_id", "Id", "ID", "uuid")
 _IDENTIFIER_SUFFIXES = ("id", "key", "name", "number", "code")
 
 
 class Advance(NamedTuple):
-    """The items to take from a page, the state of the next page (None at the end), and warnings for the user."""
+    """What follows from a page.
+
+    Attributes:
+        taken: The items to take from it.
+        following: The state of the next page; None at the end.
+        notices: What must be reported before its items are used.
+        total: The API's total, if it is above the number of entries in this page.
+        cutoff: The doubt, if the pages end here although the API has more.
+        missing: How many rows of the total are then missing.
+
+    """
 
     taken: list[Any]
     following: PageState | None
-    warnings: list[str]
+    notices: list[NoticeText]
+    total: int | None = None
+    cutoff: NoticeText | None = None
+    missing: int = 0
 
 
 @dataclasses.dataclass
 class _Page:
-    """A page that was read. `warnings` collects what the user must be told about it."""
+    """A page that was read, and what was found in it; see `Advance`."""
 
     state: PageState
     response: HttpResponse
     content: PageContent
     envelope: Envelope
     advice: str
-    warnings: list[str] = dataclasses.field(default_factory=list)
+    notices: list[NoticeText] = dataclasses.field(default_factory=list)
+    cutoff: NoticeText | None = None
+    missing: int = 0
 
-    def report_loss(self, message: str, *, certain: bool) -> None:
-        """Raise Permanent if rows are missing for certain. Otherwise add a warning."""
-        if certain:
-            raise Permanent(f"{self.response.request}: {message}", code="paging")
-        self.warnings.append(f"rows may be missing: {message}")
+    @functools.cached_property
+    def total(self) -> int | None:
+        hint = self.envelope.find_total(above=self.content.count)  # a lower total may only describe the page
+        return None if hint is None else int(hint.value)
+
+    def add_doubt(self, doubt: Notice, problem: str, remedy: str) -> None:
+        self.notices.append(doubt.attach(f"{self.response.request}: {problem}", remedy))
+
+    def report_loss(self, problem: str, remedy: str) -> None:
+        """Note that the pages end although the API has more. The first sign of that counts."""
+        self.cutoff = self.cutoff or MISSING_PAGES.attach(f"{self.response.request}: {problem}", remedy)
 
 
 class RepeatGuard:
@@ -157,22 +186,32 @@ class Paginator:
         return {"cursor": state.get("cursor")}
 
     def advance_page(
-        self, state: PageState, response: HttpResponse, content: PageContent, *, advice: str = ""
+        self,
+        state: PageState,
+        response: HttpResponse,
+        content: PageContent,
+        *,
+        advice: str = "",
+        is_accepted: bool = False,
     ) -> Advance:
         """Decide what follows the page that was read.
 
-        Raises Permanent if the pages end although there is more. The error proposes the options in `advice`.
+        Args:
+            state: The state with which the page was requested.
+            response: The page.
+            content: What the option `records` finds in it.
+            advice: The options to propose if the pages end although there is more.
+            is_accepted: Whether a rule of the task accepts the response, even if it says that it is incomplete.
+
         """
-        if state.get("unit") == "records":  # the API counts the nested records, not the entries that hold them
-            content = dataclasses.replace(content, entries=content.items)
-        page = _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)), advice)
-        if flag := page.envelope.find_flag(Kind.INCOMPLETE):
-            page.warnings.append(
-                f"the API says that its answer lacks rows ({flag.path} = {to_text(flag.value)}); ask for less at once, "
-                "or run again"
-            )
+        page = self._open_page(state, response, content, advice)
+        content = page.content
+        flag = page.envelope.find_flag(Kind.INCOMPLETE)
+        if flag and not is_accepted:
+            problem = f"the API says that its answer lacks rows ({flag.path} = {to_text(flag.value)})"
+            page.add_doubt(INCOMPLETE_ANSWER, problem, "ask for less at once, or run it again")
         if self.kind == "once":
-            return Advance(content.items, None, page.warnings)
+            return Advance(content.items, None, page.notices)
 
         self._check_status(page)
         taken = content.items
@@ -199,20 +238,31 @@ class Paginator:
         self._compare_totals(page, taken, following)
         if following is not None and self._is_final_page(page, following):
             following["final"] = True
+            # Offsets would chase the end of a list that grows with every request.
+            if state.get("final") and (page.total or 0) > state.get("total", page.total or 0):
+                following = None
         _check_nested_lists(page, is_only_page=not state and following is None)
-        return Advance(taken, following, page.warnings)
+        return Advance(taken, following, page.notices, page.total, page.cutoff, page.missing)
+
+    def read_total(self, response: HttpResponse, content: PageContent) -> int | None:
+        """Return the total of a page that is read again, as `Advance.total` has it."""
+        return self._open_page({}, response, content, "").total
+
+    def _open_page(self, state: PageState, response: HttpResponse, content: PageContent, advice: str) -> _Page:
+        if state.get("unit") == "records":  # the API counts the nested records, not the entries that hold them
+            content = dataclasses.replace(content, entries=content.items)
+        return _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)), advice)
 
     def _check_status(self, page: _Page) -> None:
         """Check that a later page without rows is not an error, unless the pages before it were all that there are."""
         state = page.state
-        if not state or page.content.entries or self.is_past_end(state, refused=True):
+        if not state or page.content.entries:
             return
-        if change := find_status_change(page.response.document, state.get("status", {})):
-            page.report_loss(
-                f"a page has no rows and {change}, unlike the page before: {page.response.excerpt}; "
-                f"{change.suggest_rules()}",
-                certain=True,
-            )
+        change = find_status_change(page.response.document, state.get("status", {}))
+        # A short page is only a sign of the end, and counts for less than a code such as 429.
+        if change and not (state.get("final") if change.is_http_error else self.is_past_end(state, refused=True)):
+            problem = f"a page has no rows and {change}, unlike the page before: {page.response.excerpt}"
+            page.add_doubt(ERROR_PAGE, problem, change.suggest_rules())
 
     def _is_final_page(self, page: _Page, following: PageState) -> bool:
         """Check whether the API says that a numbered page is the last one."""
@@ -235,29 +285,30 @@ class Paginator:
         """Return the number of a page, counted from 1. None if its position does not tell it."""
         return state.get("number") or self._count_pages(state)
 
-    def explain_expected_page(self, state: PageState, *, refused: bool) -> str:
-        """Explain why the page with this state should exist; "" if the pages may well have ended before it.
+    def explain_expected_page(self, state: PageState, *, refused: bool) -> tuple[str, str] | None:
+        """Return why the page with this state should exist, and a remedy. None if the pages may well have ended.
 
         `refused`: the server objects to the request, and does not merely lack the page.
         """
         if state.get("bare") and self._next is not None:
             return (
-                f"the value at {self._next.path!r} was requested as a URL. If it is a cursor, send it with {{cursor}}, "
-                'as in params = { cursor = "{cursor}" }'
+                f"the value at {self._next.path!r} was requested as a URL",
+                'if it is a cursor, send it with {cursor}, as in params = { cursor = "{cursor}" }',
             )
-        remedy = "check how the pages are requested, or ask for less at once, for example with window"
-        if "read" in state and state["read"] < state["total"]:
-            return f"the API reports {state['total']:,} rows, but only {state['read']:,} were read; {remedy}"
+        remedy = f"check how the pages are requested, or {ASK_FOR_LESS}"
+        if "read" in state and lacks_page(state, state["total"]):
+            return f"the API reports {state['total']:,} rows, but only {state['read']:,} were read", remedy
         if state.get("promised"):
-            return f"the page before said that there is more; {remedy}"
+            return "the page before said that there is more", remedy
 
         is_named_by_api = not state.keys().isdisjoint({"url", "cursor", "params"})
         if refused and is_named_by_api and "read" not in state:  # for example, the cursor has expired
-            return (
-                "the page before named this one; check how the pages are requested. If the API always ends its pages "
-                "so, describe that response with when in a rule of response_actions"
+            remedy = (
+                "check how the pages are requested. If the API always ends its pages so, describe that response with "
+                "when in a rule of response_actions"
             )
-        return ""
+            return "the page before named this one", remedy
+        return None
 
     def _find_cursor_holder(self, response: HttpResponse) -> Any:
         """Return the object in which the option `next` looks for its value, or None."""
@@ -282,44 +333,41 @@ class Paginator:
         return bool(page.envelope.find_flag(Kind.MORE) or self._read_more_flag(page.response))
 
     def _compare_totals(self, page: _Page, taken: list[Any], following: PageState | None) -> None:
-        """Warn if the API's total shows that records were missed. Note the total and the count in `following`."""
+        """Note the total and the counts in `following`. At the end, check that no page of the total is missing."""
         state = page.state
-        hint = page.envelope.find_total(above=page.content.count)  # a lower total may only describe the page
-        total = None if hint is None else hint.value
-        earlier = state.get("total") if state else total
+        earlier = state.get("total") if state else page.total
         if not earlier:
             return
 
-        lowest = min(earlier, total or earlier)
-        is_numbered = self.kind in ("page", "offset")
-        if is_numbered and lowest < earlier:
-            page.warnings.append(
-                "the API's total fell while its pages were read, so rows may have moved to a page that was already "
-                "read; collect them again with a full run, or page by a cursor"
-            )
+        lowest = min(earlier, page.total or earlier)
         if following is not None:
-            following["total"] = (total or earlier) if is_numbered else lowest
+            following["total"] = (page.total or earlier) if self.kind in ("page", "offset") else lowest
 
         # The count is unknown if the task skips the first pages, or if it resumes from a position without a count.
-        if self._first > 1 or (state and "read" not in state):
+        if "read" not in state and (state or self._first > 1 or self._skips_pages(page)):
             return
-        read = state.get("read", 0) + self._count_new_entries(page, taken, following)
+        entries = self._count_new_entries(page, taken, following)
+        counts = add_page_counts(state, entries, may_hide_rows=self.kind != "offset")
         if following is not None:
-            following["read"] = read
+            following |= counts
             return
 
-        is_reported = bool(page.warnings)
-        if read >= lowest or is_reported:
+        page.missing = count_missing_rows(counts, lowest)
+        # A plain flag of the API is trusted more than its total. An expression in `has_more` is only a guess.
+        is_stated_end = self._more is not None and (self._more.is_plain or not taken)
+        if not page.missing or page.cutoff or is_stated_end:
             return
-        shortfall = f"the pages ended after {read:,} rows, but the API reports {lowest:,}"
-        if self._more is None:
-            page.warnings.append(
-                f"{shortfall}; ask for less at once, for example with window. If the total is wrong, say with the "
-                "option has_more when the pages end"
-            )
-        # An expression in `has_more` is only a guess. A plain flag of the API is trusted more than its total.
-        elif not self._more.is_plain and taken:  # for example, it expects larger pages than the server sends
-            page.warnings.append(f"{shortfall}; correct has_more, or let it be true until a page is empty")
+        shortfall = f"the pages ended after {format_count(counts['read'], 'row')}, but the API reports {lowest:,}"
+        if not lacks_page(counts, lowest):
+            page.notices.append(as_note(f"{shortfall}, which probably counts hidden rows"))
+        elif self._more is None:
+            page.report_loss(shortfall, f"{ASK_FOR_LESS}. If the total is wrong, say with has_more when the pages end")
+        else:  # for example, it expects larger pages than the server sends
+            page.report_loss(shortfall, "correct has_more, or let it be true until a page is empty")
+
+    def _skips_pages(self, page: _Page) -> bool:
+        """Check whether the task asks for a later page by a fixed number, so that the total counts rows before it."""
+        return not page.state and self.kind not in ("page", "offset") and skips_first_page(page.response)
 
     def _count_new_entries(self, page: _Page, taken: list[Any], following: PageState | None) -> int:
         """Count what a page adds to the entries so far. Numbered pages may be read twice, in whole or in part."""
@@ -341,7 +389,9 @@ class Paginator:
         begins_again = may_begin_again and checksum == state.get("began_with")
         if begins_again and "final" in state:  # the hints in it are those of the first page
             return [], None
-        if not entries or checksum == state.get("was") or begins_again:
+        # New rows at the top of the list may have pushed the whole page before into this one.
+        has_grown = (page.total or 0) > state.get("total", page.total or 0)
+        if not entries or (not has_grown and (checksum == state.get("was") or begins_again)):
             self._check_last_number(page)
             return [], None
 
@@ -412,9 +462,8 @@ class Paginator:
         if hint := self._find_hint_of_more(page, number):
             page.report_loss(
                 f"the page {'repeats the one before' if count else 'is empty'}, but the response says that there is "
-                f"more ({hint}); ask for less at once, for example with window, or say with the option has_more when "
-                "the pages end",
-                certain=hint.certain,
+                f"more ({hint})",
+                f"{ASK_FOR_LESS}, or say with the option has_more when the pages end",
             )
 
     def _find_hint_of_more(self, page: _Page, number: int) -> Hint | None:
@@ -428,6 +477,8 @@ class Paginator:
         size = 1 if self.kind == "offset" or not page.state else page.state.get("full")
 
         hints = [page.envelope.find_flag(Kind.MORE)]
+        if "read" in page.state and page.total and not lacks_page(page.state, page.total):
+            return hints[0]
         if size is not None:
             hints.append(page.envelope.find_total(above=passed * size))
         if self.kind == "page":  # some APIs count an empty result as one page
@@ -509,10 +560,8 @@ class Paginator:
         envelope = page.envelope
         hints = [envelope.find_flag(Kind.MORE), envelope.find_total(above=page.content.count)]
         if hint := _choose_hint([*hints, envelope.find_token(), envelope.find_page_count(above=1)]):
-            page.report_loss(
-                f"the response says that there is more ({hint}), but it has no {more.path!r}; correct has_more",
-                certain=hint.certain,
-            )
+            problem = f"the response says that there is more ({hint}), but it has no {more.path!r}"
+            page.report_loss(problem, "correct has_more")
 
     def _check_no_more_pages(self, page: _Page, *, repeats: bool) -> None:
         """Check a page that names no further page, or `repeats` its own cursor: it must not say that there is more."""
@@ -521,32 +570,43 @@ class Paginator:
         # Some APIs report an error with status 200, and with a code of their own in place of the page.
         is_no_page = page.response.document and page.content.source is None and not envelope.is_complete
         if is_no_page and page.state.get("promised"):
-            page.report_loss(
-                f"the page before said that there is more, but the response is no page: {page.response.excerpt}",
-                certain=True,
-            )
+            problem = f"the page before said that there is more, but the response is no page: {page.response.excerpt}"
+            page.add_doubt(ERROR_PAGE, problem, "run it again")
 
         token = envelope.find_token()
         hints = [envelope.find_flag(Kind.MORE), self._read_more_flag(page.response)]
         if first:
-            hints += [token, envelope.find_total(above=page.content.count), envelope.find_page_count(above=1)]
-        # A later page may continue in another field than `next` names. That is only a guess, so it gives a warning.
+            hints += [token, *self._list_first_page_counts(page)]
         elif token is not None and token.certain and not repeats and self._is_other_token(page, token):
-            hints.append(token._replace(certain=False))
+            hints.append(token)
 
         hint = _choose_hint(hints)
-        if hint is None:
+        if hint is None or (self._skips_pages(page) and not hint.certain):  # that task wants this very page
             return
 
         path = self._next.path if self._next is not None else ""
-        lacking = repr(path) if first else f"new {path!r}"
-        problem = f"it has no {lacking}; correct next" if path else _explain_unstated_paging(hint, page.response)
-        if page.advice and not path:
-            problem = f"the task reads one page; set {page.advice}"
-        alternative = '. If the first page is enough, set next = ""' if first else ""
-        page.report_loss(
-            f"the response says that there is more ({hint}), but {problem}{alternative}", certain=hint.certain
-        )
+        if path:
+            problem, remedy = f"it has no {repr(path) if first else f'new {path!r}'}", "correct next"
+        elif page.advice:
+            problem, remedy = "the task reads one page", f"set {page.advice}"
+        else:
+            problem, remedy = _explain_unstated_paging(hint, page.response)
+        if first:
+            remedy += '. If the first page is enough, set next = ""'
+        page.report_loss(f"the response says that there is more ({hint}), but {problem}", remedy)
+
+    def _list_first_page_counts(self, page: _Page) -> list[Hint | None]:
+        """Return the total and the page count of a first page, unless they only count hidden or skipped rows."""
+        count = page.content.count
+        total = page.envelope.find_total(above=count)
+        names_end = page.envelope.names_no_next_page
+        if names_end and self._skips_pages(page):
+            return []
+        # A list that has just a usual page size may be cut off, however few rows are missing.
+        may_hide_rows = total is not None and not lacks_page({"read": count, "size": count}, total.value)
+        if may_hide_rows and (names_end or count not in USUAL_PAGE_SIZES):
+            return []
+        return [total, page.envelope.find_page_count(above=1)]
 
     def _is_other_token(self, page: _Page, token: Hint) -> bool:
         """Check whether a later page continues in another field than `next` names, as `continue` objects may."""
@@ -556,13 +616,13 @@ class Paginator:
         return is_missing and token.value != page.state.get("cursor")
 
 
-def _explain_unstated_paging(hint: Hint, response: HttpResponse) -> str:
-    """Say what a task without paging must set. The text follows "there is more, but"."""
+def _explain_unstated_paging(hint: Hint, response: HttpResponse) -> tuple[str, str]:
+    """Return what a task without paging lacks, in words that follow "there is more, but", and the remedy."""
     is_cursor = hint.kind is Kind.TOKEN and isinstance(hint.value, int | str) and not is_link(hint)
     if is_cursor and (path := hint.find_selector(response)):
         remedy = f'set next = "{path}", and that parameter to "{{cursor}}" in params or body'
-        return f"not which parameter takes that token; {remedy}"
-    return "not where; set next, or place {page} or {offset}"
+        return "not which parameter takes that token", remedy
+    return "not where", "set next, or place {page} or {offset}"
 
 
 def _read_certain_total(page: _Page) -> int | None:
@@ -586,21 +646,20 @@ def _check_truncation(page: _Page) -> None:
     """Check that the last page does not say that it was cut off."""
     if flag := page.envelope.find_flag(Kind.TRUNCATED):
         page.report_loss(
-            f"the API has truncated its answer ({flag.path} = true); set next, place {{page}} or {{offset}}, or ask "
-            'for less at once, for example with window. If this part is enough, set next = ""',
-            certain=flag.certain,
+            f"the API has truncated its answer ({flag.path} = true)",
+            f'set next, place {{page}} or {{offset}}, or {ASK_FOR_LESS}. If this part is enough, set next = ""',
         )
 
 
 def _check_nested_lists(page: _Page, *, is_only_page: bool) -> None:
-    """Warn if the records of an entry have further pages of their own."""
+    """Check that the records of an entry have no further pages of their own."""
     if len(page.content.entries) == 1 and not is_only_page:  # it may be a wrapper, whose pages the task follows
         return
     if hint := find_partial_list(page.content):
-        page.report_loss(
-            f"records selects nested lists, and {hint.path} says that one of them has more rows; ask for longer "
-            "lists, or request each list by itself with [source.parent]",
-            certain=False,
+        page.add_doubt(
+            NESTED_PAGES,
+            f"records selects nested lists, and {hint.path} says that one of them has more rows",
+            "ask for longer lists, or request each list by itself with [source.parent]",
         )
 
 
@@ -611,13 +670,19 @@ def build_link_state(target: Any, response: HttpResponse) -> PageState:
     return {"url": _rebase_next_url(str(target), response)}
 
 
+def find_id_field(rows: list[Any]) -> str:
+    """Return the field that tells these rows apart, such as `id`; "" if they have none."""
+    for name in _ID_FIELDS:
+        ids = {msgspec.json.encode(row[name]) for row in rows if isinstance(row, dict) and name in row}
+        if len(ids) == len(rows):
+            return name
+    return ""
+
+
 def identify_rows(rows: list[Any]) -> list[bytes]:
     """Return what tells each row from others: its id, since other fields may change between requests, or all of it."""
-    for name in ("id", "_id", "Id", "ID", "uuid"):
-        ids = [msgspec.json.encode(row[name]) for row in rows if isinstance(row, dict) and name in row]
-        if len(set(ids)) == len(rows):
-            return ids
-    return [msgspec.json.encode(row) for row in rows]
+    name = find_id_field(rows)
+    return [msgspec.json.encode(row[name] if name else row) for row in rows]
 
 
 def _compute_checksum(items: list[Any]) -> int:

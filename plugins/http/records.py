@@ -186,9 +186,11 @@ def split_items(items: list[Any], columns: list[str], *, text: bool) -> tuple[li
     if items and all(isinstance(item, list) for item in items):
         return _rows_to_records(items, columns, text=text)
     records = [item for item in items if isinstance(item, dict)]
-    return records, [
-        Rejected(item, "is not an object", "not-an-object") for item in items if not isinstance(item, dict)
-    ]
+    return records, [reject_plain_value(item) for item in items if not isinstance(item, dict)]
+
+
+def reject_plain_value(item: Any) -> Rejected:
+    return Rejected(item, "is not an object", "not-an-object")
 
 
 def _rows_to_records(rows: list[list[Any]], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:

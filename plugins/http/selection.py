@@ -122,8 +122,8 @@ class TimeFilter:
         self._note_offset(times)
         if not self.field:
             return
-        if self._filter is None:
-            self._filter = self._build_filter(list(batch.records))
+        self.learn_layout(batch.records)
+        assert self._filter is not None
 
         batch.max_cursor = self._find_max_cursor(batch.records)
         if self.is_open_ended and not self._server_filters:
@@ -132,6 +132,23 @@ class TimeFilter:
         batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
         if self._server_filters and not self.is_open_ended:
             self._count_outside(times, kept=len(batch.records))
+
+    def learn_layout(self, records: Sequence[Record]) -> None:
+        """Find out how the field is written, unless an earlier page has shown that."""
+        if self._filter is None and records:
+            self._filter = self._build_filter(list(records))
+
+    def read_key(self, value: Any) -> Any:
+        """Return the sort key of a value of the field; None if it has none, or if no page has had rows."""
+        return None if self._filter is None else self._filter.layout.read(value)
+
+    def is_below_cursor(self, key: Any) -> bool:
+        cursor = ordering.to_sort_key(ordering.unwrap_cursor(self._convert_bound(self.since)))
+        return cursor is not None and cursor[0] == key[0] and bool(key < cursor)
+
+    def to_cursor(self, value: Any) -> Any:
+        """Return a value of the field in the form in which a later run would get it for `{since}`."""
+        return ordering.unwrap_cursor(self._find_max_cursor([{self.field: value}]) or value)
 
     def _note_offset(self, values: Sequence[Any]) -> None:
         if self._has_local_formats and not self.offset:

@@ -6,13 +6,15 @@ page is a batch. The rate limit counts requests.
 The position is `{"done": true}` at the end. Otherwise it names the next page, as `plugins.http.levels` explains. If
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
 start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
-`chosen` has the options that the run has chosen for each level; see `plugins.http.choices`.
+`chosen` has the options that the run has chosen for each level; see `plugins.http.choices`. `restart` is set after the
+API has cut its results off; see `plugins.http.caps`.
 """
 
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
 from yarl import URL
 
 from collect_node._data.exact_json import to_text
@@ -23,6 +25,7 @@ from collect_node._data.values import infer_type
 from collect_node._plugin.evolution import transpose_records
 from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import MISSING_PAGES
 from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import (
     Batch,
@@ -45,13 +48,14 @@ from plugins.catalog.capabilities import (
     HandlesFutureTimes,
     ReadsParents,
 )
+from plugins.http.caps import RESTART_KEY, CappedAnswer, Restart
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
-from plugins.http.endpoint import EndpointReader
+from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
-from plugins.http.paging import PageState
+from plugins.http.paging import ASK_FOR_LESS, PageState
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
@@ -102,7 +106,7 @@ class HttpSource(
             home = parse_origin(endpoint.url) or home
             levels.append(EndpointReader(endpoint, self.options, client, home))
         self._levels = NestedEndpoints(
-            levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency
+            levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency, report=context.report
         )
         self._host = None if home is None else home.host
         self._placeholders = {name for level in levels for name in level.placeholders}
@@ -165,6 +169,8 @@ class HttpSource(
         values = self._build_values(format_timestamp(self.context.clock()))
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
+                if step.page.cutoff and not step.page.records:
+                    self.context.report(step.page.cutoff)
                 if step.page.records or step.after is None:
                     return step.page.records
         return []
@@ -338,17 +344,60 @@ class HttpSource(
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
         now = format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
-            inner = omit_keys(position, "from", "until")
+            inner: PageState | None = omit_keys(position, "from", "until")
             position = {}  # the following windows begin at their first page
-            values = self._build_values(now, window.since, window.until)
-            async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
-                async for page, page_values, _, after in page_steps:
-                    end = window.after if after is None else {**after, **window.shared_state}
-                    batch = Batch(self.options.stream, page.records, None, end, page.size, page.rejected)
-                    self._finish_batch(batch, selection, page_values)
-                    if page.not_finite:
-                        self.context.count_changed_values("any field", "NaN or infinity became null", page.not_finite)
-                    yield batch
+            while inner is not None:
+                start = inner
+                inner = None
+                async with contextlib.aclosing(self._read_answer(selection, window, start, now)) as batches:
+                    async for batch, restart in batches:
+                        inner = restart
+                        yield batch
+
+    async def _read_answer(
+        self, selection: TimeFilter, window: TimeWindow, start: PageState, now: str
+    ) -> AsyncGenerator[tuple[Batch, PageState | None], None]:
+        """Yield the pages of one request for a window, from `start` on.
+
+        The last one comes with the position of a further request, if the API has cut its results off; see `caps`.
+        """
+        shared_state = window.shared_state
+        restart = None
+        if RESTART_KEY in start:
+            restart = msgspec.convert(start[RESTART_KEY], Restart)
+            shared_state = {**shared_state, RESTART_KEY: start[RESTART_KEY]}
+            start = omit_keys(start, RESTART_KEY)
+        is_plain_cursor = selection.is_open_ended and selection.field and len(self.options.endpoints) == 1
+        answer = CappedAnswer(selection, restart, is_resumed=bool(start)) if is_plain_cursor else None
+
+        values = self._build_values(now, restart.since if restart else window.since, window.until)
+        async with contextlib.aclosing(self._levels.iter_pages(start, values)) as page_steps:
+            async for page, page_values, _, after in page_steps:
+                if answer and (problem := answer.explain_broken_restart(page)):
+                    self.context.report(
+                        MISSING_PAGES.attach(f"the API has cut its results off: {problem}", ASK_FOR_LESS)
+                    )
+                records = answer.select_new_rows(page) if answer else page.records
+                end = window.after if after is None else {**after, **shared_state}
+                batch = Batch(self.options.stream, records, None, end, page.size, page.rejected)
+                self._finish_batch(batch, selection, page_values)
+                if page.not_finite:
+                    self.context.count_changed_values("any field", "NaN or infinity became null", page.not_finite)
+
+                further = self._continue_cut_answer(page, answer)
+                if further is not None:
+                    batch.end = {**further, **window.shared_state}
+                yield batch, further
+
+    def _continue_cut_answer(self, page: ApiPage, answer: CappedAnswer | None) -> PageState | None:
+        """Return the position of the request for the rows that an API has cut off, if any. Raises Doubt without one."""
+        if page.cutoff is None or (answer and answer.has_reached_cursor()):
+            return None
+        can_ask_again = "since" in self._placeholders and self._levels.is_read_only
+        if answer and can_ask_again and (restart := answer.plan_restart(page.missing)):
+            return {RESTART_KEY: msgspec.to_builtins(restart)}
+        self.context.report(page.cutoff)
+        return None
 
     def _finish_batch(self, batch: Batch, selection: TimeFilter, values: TemplateValues) -> None:
         """Add the fields of the option `add_fields`, then leave out the records that the run did not ask for."""

@@ -200,22 +200,13 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return bool(self.spec.limits.rate_key) and reserves_with_rate_key(self.spec.source)
 
     @property
-    def has_siblings(self) -> bool:
-        """Whether the job reads one of many similar inputs: a target in a list, a range, or a task of a task batch."""
-        job = self.job
-        return bool(job.batch or job.target or job.hints.get(LIST_HINT)) or job.mode == "range"
-
-    @property
-    def job_name(self) -> str:
-        """The name that related jobs share as `InternalContext.job_name`, such as the name of their task batch.
-
-        It is "" for an unnamed task that runs only once and has no siblings. A command always has a job name.
-        """
+    def sibling_group(self) -> str:
+        """The name that the job shares with others that read similar inputs; see `InternalContext.sibling_group`."""
         job = self.job
         if job.batch is not None:
             return f"batch {job.batch.name}"
-        may_run_again = bool(self.spec.name) or self.spec.is_recurring or job.run_policy.keeps_state_in_sink
-        return name_main_task(job.key.task) if may_run_again or self.has_siblings else ""
+        has_siblings = job.target or job.hints.get(LIST_HINT) or job.mode == "range"
+        return f"{name_main_task(job.key.task)} {self.stream_name}" if has_siblings else ""
 
     @property
     def discards_records(self) -> bool:

@@ -35,7 +35,7 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.base.calls import Ask
 from node.base.problems import Refused
-from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey, JobKind, JobStep
+from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, PAGE_END_HINT, Job, JobKey, JobKind, JobStep
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
@@ -362,8 +362,8 @@ class JobPlugins:
             context,
             task_key=self._get_names(info.spec).source_key,
             expects_one_record=info.spec.expect.records == 1,
-            job_name=info.job_name,
-            has_siblings=info.has_siblings,
+            sibling_group=info.sibling_group,
+            page_end=info.job.hints.get(PAGE_END_HINT, ""),
             discards_records=info.discards_records,
             load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
         )

@@ -23,7 +23,7 @@ from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
-from node.execution.stages.lone_messages import LoneMessageStage, may_replace_by_message
+from node.execution.stages.lone_messages import LoneMessageStage, may_store_message
 from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
@@ -52,7 +52,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         StartZoneStage: reads_from_start(info),
         BatchKeyStage: uses_batch_key(info),
         TransformStage: needs_transforms(plugins),
-        LoneMessageStage: may_replace_by_message(info),
+        LoneMessageStage: may_store_message(info),
         MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),
         KeylessAppendStage: appends_for_lack_of_key(info),
         ChoicesStage: TRAITS[info.source].is_api,

@@ -1,4 +1,4 @@
-"""The stage that keeps the message of an API from replacing rows that have other fields.
+"""The stage that keeps the message of an API from replacing rows that have other fields, or from joining them.
 
 `{"code": 1, "msg": "请求太快"}` may be an error, or the whole answer of a small API, and its words do not tell which.
 The earlier result does: a source that has always sent such a record has left rows with the same fields.
@@ -10,13 +10,13 @@ from typing import Any
 
 from collect_node._plugin.copies import ALL_ROWS, CopyContext
 from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.outcomes import STRAY_ROW
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, Comparable, Permanent, Record
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
-from node.execution.stages.error_documents import may_replace_by_document
 from node.spec.streams import has_placeholder
 from plugins.catalog.traits import TRAITS, is_download
 from plugins.files.outputs import remove_work_folders
@@ -28,12 +28,12 @@ MAX_MESSAGE_FIELDS = 5
 _ADDED_PREFIXES = (INTERNAL_PREFIX, "_target", "_site")
 
 
-def may_replace_by_message(info: JobInfo) -> bool:
-    """Check whether the run reads from an HTTP server, and replaces rows that an earlier run has stored."""
+def may_store_message(info: JobInfo) -> bool:
+    """Check whether the run reads from an HTTP server, and its sinks may have rows of an earlier run."""
     reads_responses = TRAITS[info.source].is_api or is_download(info.spec.source)
     has_no_earlier_rows = info.job.is_first_run and not info.job.run_policy.keeps_state_in_sink
     is_declared_data = info.spec.expect.records == 1
-    return reads_responses and may_replace_by_document(info) and not (has_no_earlier_rows or is_declared_data)
+    return reads_responses and not (info.job.replay or has_no_earlier_rows or is_declared_data)
 
 
 class LoneMessageStage(Stage):
@@ -73,13 +73,16 @@ class LoneMessageStage(Stage):
         fields = _fold_names(self._select_own_fields(dict.fromkeys(list_batch_fields(batch))))
 
         for index in range(len(info.spec.sink)):
-            stored = await self._read_stored_fields(index) if replaces_rows(info, index) else set()
-            if stored and self._has_other_shape(fields, stored):
-                raise Permanent(
-                    f"the response looks like an error message: it has the fields {', '.join(sorted(fields))}, which "
-                    "differ from those of the earlier result, so that result stays. Run it again; if the response is "
-                    f"data, {SetOption('expect.records', 1)}",
-                    code="error-document",
+            stored = await self._read_stored_fields(index)
+            # An append destroys nothing, and others may have added columns to its table.
+            differs = self._has_other_shape(fields, stored) if replaces_rows(info, index) else fields.isdisjoint(stored)
+            if stored and differs:
+                self.plugins.notices.report(
+                    STRAY_ROW.attach(
+                        f"the response looks like an error message: it has the fields {', '.join(sorted(fields))}, "
+                        "which differ from those of the stored rows",
+                        ("run it again. If the response is data, ", SetOption("expect.records", 1)),
+                    )
                 )
         return batch
 

@@ -3,12 +3,11 @@
 import asyncio
 import contextlib
 import re
-from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import OVERLAPPING_PAGES, Notice, as_warning
+from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -19,8 +18,16 @@ from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names
 from node.spec.target_templates import PLACEHOLDER, SourceRenderer, TemplateError
-from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
-from plugins.http.page_tasks import PageTaskDetector, detects_next_page
+from node.spec.targets import (
+    PAGE_END_FIELD,
+    ListBuilder,
+    Target,
+    build_list_spec,
+    build_targets,
+    list_login_secrets,
+    render_task,
+)
+from plugins.http.page_tasks import detects_next_page, find_page_ends, read_page_numbers
 from plugins.shared.records.json_batches import to_json_batch
 
 _HOST = re.compile(r"(?:[\w+.-]+://(?:[^/?#]*@)?(?:www\.)?(\[[^\]]*\]|[^/?#:]*))?")
@@ -31,7 +38,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     spec = plugins.info.task_spec
     assert spec.targets is not None
     if spec.targets.values is not None:
-        return build_targets(spec, spec.targets.values)
+        return await _add_page_ends(spec, build_targets(spec, spec.targets.values))
 
     reader = _derive_list_plugins(plugins)
     builder = ListBuilder(spec)
@@ -52,7 +59,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
 
     for warning in reader.notices.pending.warnings:
         plugins.notices.report(as_warning(f"the list of targets: {warning}"))
-    return builder.finish_list()
+    return await _add_page_ends(spec, builder.finish_list())
 
 
 async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[Target]:
@@ -63,24 +70,29 @@ async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[
     return targets
 
 
-async def warn_of_overlapping_pages(plugins: JobPlugins, targets: Sequence[Target]) -> None:
-    """Warn if the targets are page numbers or offsets of an API, so that each would also read the pages after it."""
-    spec = plugins.info.task_spec
+async def _add_page_ends(spec: TaskSpec, targets: list[Target]) -> list[Target]:
+    """If the targets are page numbers or offsets of an API, tell each where the next one begins."""
     sources = [spec.source]
     if has_endpoints(spec):
         sources = [build_stream_source(spec, name) for name in list_endpoint_names(spec)]
 
     for source in filter(detects_next_page, sources):
-        detector = PageTaskDetector("target")
+        requests = []
         for target in targets:
-            if target.error:
-                continue
-            with contextlib.suppress(TemplateError):  # it is reported when the target is read
-                detector.add_source(SourceRenderer(target.fields).render_source(source))
-            if detector.warning:
-                plugins.notices.report(Notice(OVERLAPPING_PAGES).attach(detector.warning))
-                return
+            rendered: PluginTable = {}
+            if not target.error:
+                with contextlib.suppress(TemplateError):  # it is reported when the target is read
+                    rendered = SourceRenderer(target.fields).render_source(source)
+            requests.append(read_page_numbers(rendered))
             await asyncio.sleep(0)  # a list may have a million targets
+
+        ends = find_page_ends(requests)
+        if any(ends):  # a list of failed targets already has the ends from its whole list
+            return [
+                replace(target, fields={PAGE_END_FIELD: end, **target.fields}) if end else target
+                for target, end in zip(targets, ends, strict=True)
+            ]
+    return targets
 
 
 def can_use_previous_list(plugins: JobPlugins, previous: list[Target]) -> bool:

@@ -15,7 +15,7 @@ from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.failures import build_failure_report
 from node.execution.pipeline.bookmarks import hash_parts
-from node.features.targets.lists import can_use_previous_list, find_target, read_run_targets, warn_of_overlapping_pages
+from node.features.targets.lists import can_use_previous_list, find_target, read_run_targets
 from node.features.targets.model import ListedTarget
 from node.features.targets.moves import count_allowed_moves
 from node.features.targets.replication_slots import require_free_replication_slots
@@ -97,7 +97,6 @@ async def plan_targets(plugins: JobPlugins) -> PlannedReport:
 
     if plugins.info.captures_changes:
         await require_free_replication_slots(plugins, targets)
-    await warn_of_overlapping_pages(plugins, targets)
 
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.info))
     if not job.run_policy.shares_target_list:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.context import TARGET, Scope
 from collect_node._plugin.data import SelectorMatches, list_batch_fields
+from collect_node._plugin.outcomes import Doubt
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, NO_STEP, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
@@ -22,7 +23,7 @@ from node.execution.jobs.health_check import build_check_source, send_first_requ
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.scoping import add_scope
 from node.features.targets.lists import render_spec
-from node.features.targets.scope import limit_target_rate
+from node.features.targets.scope import build_page_hints, limit_target_rate
 from node.spec.stream_sources import has_endpoints
 from node.spec.targets import Target, has_variable_connection
 from plugins.catalog.capabilities import VisitsSites
@@ -70,7 +71,7 @@ class TargetReader:
         spec.limits = replace(spec.limits, concurrency=self._connections)
         if is_check:
             spec.source = build_check_source(spec.source)
-        hints = {"shards": 1, CONCURRENCY_HINT: 1, LIST_HINT: True}
+        hints = {"shards": 1, CONCURRENCY_HINT: 1, LIST_HINT: True, **build_page_hints(target)}
         job = replace(task.info.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
         plugins.notices = task.notices
@@ -100,10 +101,8 @@ class TargetReader:
         try:
             async with task.process_host.running_targets.track_target(task.info, target.id):
                 try:
-                    async with asyncio.timeout(seconds), self.open_source(target) as source:
-                        batches = await self._read_batches(source, context)
-                        self._report_selectors(source.list_selector_matches())
-                        return _join_batches(batches, target)
+                    async with asyncio.timeout(seconds):
+                        return await self._read_past_doubt(target, context)
                 except TimeoutError:
                     if seconds is None:
                         raise
@@ -112,6 +111,22 @@ class TargetReader:
             if _concerns_all_targets(error):
                 raise
             return build_failure_report(error, NO_STEP, task)
+
+    async def _read_past_doubt(self, target: Target, context: CollectContext) -> Batch:
+        """Read a target, and once more after a doubt. No sink has seen its rows, so only its request must be safe."""
+        try:
+            return await self._read_once(target, context)
+        except Doubt:
+            spec = self._task.info.spec
+            if not (TRAITS[self._task.info.source].is_api and can_repeat_request(spec)):
+                raise
+        return await self._read_once(target, context)
+
+    async def _read_once(self, target: Target, context: CollectContext) -> Batch:
+        async with self.open_source(target) as source:
+            batches = await self._read_batches(source, context)
+            self._report_selectors(source.list_selector_matches())
+            return _join_batches(batches, target)
 
     async def check_health(self, target: Target) -> CheckVerdict:
         """Send the first request of a target that has worked again, to see whether its host is up."""

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from collect_node._plugin.context import Budget
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import CONCURRENCY_HINT
+from node.core.protocol.jobs import CONCURRENCY_HINT, PAGE_END_HINT
 from node.execution.host.plugin_context import RateLimiter
 from node.execution.host.plugins import JobPlugins
 from node.features.targets.lists import render_spec
-from node.spec.targets import Target
+from node.spec.targets import PAGE_END_FIELD, Target
 from plugins.shared.tables.scopes import make_scope_task_id
 
 TARGETS_PER_NODE = 16
@@ -42,7 +42,7 @@ def enter_scope(plugins: JobPlugins, target: str, spec: TaskSpec | None = None, 
         spec=job.spec if spec is None else msgspec.json.encode(spec),
         target=target,
         plan=None,
-        hints={"shards": 1, CONCURRENCY_HINT: 1},
+        hints={"shards": 1, CONCURRENCY_HINT: 1, **changes.pop("hints", {})},
         rate=min(filter(None, (job.rate, rate)), default=None),
         **changes,
     )
@@ -64,4 +64,9 @@ def enter_target(plugins: JobPlugins, target: Target, **changes: Any) -> JobPlug
     """Return plugins that also read the source of the target. Raises CollectError if its entry cannot be used."""
     spec = render_spec(plugins, target)
     limits = replace(spec.limits, concurrency=spec.limits.concurrency or TARGETS_PER_NODE)  # many may share a host
-    return enter_scope(plugins, target.id, replace(spec, limits=limits), **changes)
+    return enter_scope(plugins, target.id, replace(spec, limits=limits), hints=build_page_hints(target), **changes)
+
+
+def build_page_hints(target: Target) -> dict[str, Any]:
+    """Return the `Job.hints` that end the pages of a target where the next one begins, if it is a page of an API."""
+    return {PAGE_END_HINT: target.fields[PAGE_END_FIELD]} if PAGE_END_FIELD in target.fields else {}

@@ -443,9 +443,8 @@ async def test_a_row_that_arrives_during_the_search_causes_no_silent_loss(
         return await server.answer(request)
 
     api.handler = answer
-    await api.collect_batches()
-    (warning,) = api.warnings
-    assert f"the parameter {parameter} brings other rows" in warning
+    with pytest.raises(Permanent, match=f'the parameter {parameter} brings other rows.*next = ""'):
+        await api.collect_batches()
 
 
 @pytest.mark.parametrize("step", [1, 3, 10])

@@ -44,44 +44,43 @@ async def test_failed_shards_of_a_search_are_reported(api: FakeApi, failed: int)
 
 
 @pytest.mark.parametrize(
-    ("beside", "outcome", "names"),
+    ("beside", "names"),
     [
-        ({"continue": {"apcontinue": "P10", "continue": "-||"}}, "error", "continue"),
-        ({"metadata": {"continue": "eyJ2"}}, "error", "metadata.continue"),
-        ({"paging": {"next": {"after": "10"}}}, "error", "paging.next"),
-        ({"NextContinuationToken": "x"}, "error", "NextContinuationToken"),
-        ({"LastEvaluatedKey": {"id": {"N": "10"}}}, "error", "LastEvaluatedKey"),
-        ({"@odata.count": "121"}, "error", "@odata.count = 121"),
-        ({"meta": {"a": {"pagination": {"total": 121}}}}, "error", "meta.a.pagination.total"),
-        ({"page": {"size": 10, "totalElements": 121}}, "error", "page.totalElements"),
-        ({"id": "request-1", "total": 121, "limit": 10}, "error", "total = 121"),
-        ({"id": 7, "total": 121}, "error", "total = 121"),
-        ({"isLast": False}, "error", "isLast = False"),
-        ({"has_more": "true"}, "error", "has_more"),
-        ({"more_results": 1}, "error", "more_results"),
-        ({"a": {"b": {"c": {"d": {"next_token": "x"}}}}}, "warning", "a.b.c.d.next_token"),
-        ({"a": {"b": {"c": {"total": 121}}}}, "warning", "a.b.c.total"),
-        ({"a": {"b": {"c": {"truncated": True}}}}, "warning", "a.b.c.truncated"),
-        ({"count": 121}, "warning", "count = 121"),
-        ({"number": 0, "size": 10, "numberOfElements": 10, "last": False}, "warning", "last = False"),
-        ({"total_items_count": 121}, "warning", "total_items_count"),
-        ({"nbHits": 121}, "warning", "nbHits"),
-        ({"total_pages": 13}, "warning", "total_pages = 13"),
-        ({"cursor": "abc"}, "warning", "cursor = abc"),
-        ({"pageInfo": {"endCursor": "abc"}}, "warning", "pageInfo.endCursor"),
-        ({"after": "t3_x", "before": None}, "warning", "after"),
-        ({"offset": "itr8Zx1/rec7Ab2"}, "warning", "offset"),
-        ({"next_offset": 10}, "warning", "next_offset"),
-        ({"_scroll_id": "abc"}, "warning", "_scroll_id"),
+        ({"continue": {"apcontinue": "P10", "continue": "-||"}}, "continue"),
+        ({"metadata": {"continue": "eyJ2"}}, "metadata.continue"),
+        ({"paging": {"next": {"after": "10"}}}, "paging.next"),
+        ({"NextContinuationToken": "x"}, "NextContinuationToken"),
+        ({"LastEvaluatedKey": {"id": {"N": "10"}}}, "LastEvaluatedKey"),
+        ({"@odata.count": "121"}, "@odata.count = 121"),
+        ({"meta": {"a": {"pagination": {"total": 121}}}}, "meta.a.pagination.total"),
+        ({"page": {"size": 10, "totalElements": 121}}, "page.totalElements"),
+        ({"id": "request-1", "total": 121, "limit": 10}, "total = 121"),
+        ({"id": 7, "total": 121}, "total = 121"),
+        ({"isLast": False}, "isLast = False"),
+        ({"has_more": "true"}, "has_more"),
+        ({"more_results": 1}, "more_results"),
+        ({"a": {"b": {"c": {"d": {"next_token": "x"}}}}}, "a.b.c.d.next_token"),
+        ({"a": {"b": {"c": {"total": 121}}}}, "a.b.c.total"),
+        ({"a": {"b": {"c": {"truncated": True}}}}, "a.b.c.truncated"),
+        ({"count": 121}, "count = 121"),
+        ({"number": 0, "size": 10, "numberOfElements": 10, "last": False}, "last = False"),
+        ({"total_items_count": 121}, "total_items_count"),
+        ({"nbHits": 121}, "nbHits"),
+        ({"total_pages": 13}, "total_pages = 13"),
+        ({"cursor": "abc"}, "cursor = abc"),
+        ({"pageInfo": {"endCursor": "abc"}}, "pageInfo.endCursor"),
+        ({"after": "t3_x", "before": None}, "after"),
+        ({"offset": "itr8Zx1/rec7Ab2"}, "offset"),
+        ({"next_offset": 10}, "next_offset"),
+        ({"_scroll_id": "abc"}, "_scroll_id"),
     ],
 )
-async def test_a_hint_beside_the_rows_is_reported(api: FakeApi, beside: Any, outcome: str, names: str) -> None:
+async def test_a_hint_beside_the_rows_stops_the_run(api: FakeApi, beside: Any, names: str) -> None:
     serve_pages(api, lambda _: {"items": ITEMS, **beside})
     complaints = await collect_complaints(api, records="items")
-    assert complaints.startswith(outcome)
+    assert complaints.startswith("error")
     assert names in complaints
 
-    api.warnings.clear()
     assert await collect_complaints(api, records="items", next="") == ""
 
 
@@ -252,12 +251,17 @@ async def test_an_ignored_status_before_the_end_is_reported(
 
     end = 8
     assert 'action = "ignore"' not in await collect_complaints(api, records="items", **options)
-    batches = await api.collect_batches(records="items", response_actions=IGNORE_404, **options)
-    (warning,) = api.warnings
-    assert "status 404" in warning
+    complaints = await collect_complaints(api, records="items", response_actions=IGNORE_404, **options)
+    assert complaints.startswith("error")
+    assert "status 404" in complaints
 
-    await api.collect_batches(records="items", response_actions=IGNORE_404, resume=batches[-2].end, **options)
-    assert api.warnings == [warning, warning]
+    end = 10
+    second = (await api.collect_batches(records="items", response_actions=IGNORE_404, **options))[1].end
+    end = 8
+    assert (
+        await collect_complaints(api, records="items", response_actions=IGNORE_404, resume=second, **options)
+        == complaints
+    )
 
 
 async def test_a_refused_cursor_is_not_the_end_unless_a_rule_describes_it(api: FakeApi) -> None:
@@ -285,7 +289,7 @@ async def test_a_cursor_that_is_requested_as_a_url_names_its_remedy(api: FakeApi
 @pytest.mark.parametrize("paging", ["page", "offset"])
 async def test_a_total_that_only_the_first_page_has_is_checked(api: FakeApi, paging: str) -> None:
     step, options = PAGINGS[paging]
-    serve_pages(api, lambda at: {"items": ITEMS[at * step :][:4], **({} if at else {"total": 11})})
+    serve_pages(api, lambda at: {"items": ITEMS[at * step :][:4], **({} if at else {"total": 14})})
     assert "ended after 10 rows" in await collect_complaints(api, records="items", **options)
 
 

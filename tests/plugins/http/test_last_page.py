@@ -5,10 +5,8 @@ from typing import Any
 
 import pytest
 from aiohttp import web
-from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from plugins.http.source import HttpSource
 from tests.plugins.http_server import ITEMS, FakeApi, serve_api
 
 IDS = [item["id"] for item in ITEMS]
@@ -124,11 +122,10 @@ async def test_a_flag_of_an_earlier_page_or_of_a_record_is_no_truncation(api: Fa
     assert await api.collect_ids(params={"at": 0}) == [1]
 
 
-async def test_an_incomplete_page_is_reported(api: FakeApi) -> None:
+async def test_an_incomplete_page_is_a_doubt_unless_a_rule_accepts_it(api: FakeApi) -> None:
     serve_pages(api, lambda _: {"items": ITEMS, "incomplete_results": True})
-    warnings: list[str] = []
-    context = (await api.make_source(records="items", params={"at": 0})).context
-    source = HttpSource()
-    await source.initialize(replace(context, warn=warnings.append))
-    await source.check_connection()
-    assert "incomplete_results" in warnings[0]
+    with pytest.raises(Permanent, match=r"incomplete_results.*incomplete-answer"):
+        await api.collect_ids(records="items", params={"at": 0})
+    rule = {"when": "incomplete_results", "action": "accept"}
+    assert await api.collect_ids(records="items", params={"at": 0}, response_actions=[rule]) == IDS
+    assert api.warnings == []

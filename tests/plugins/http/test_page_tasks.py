@@ -7,11 +7,11 @@ import pytest
 from plugins.http.page_tasks import PageTaskDetector
 
 
-def find_warning(options: str) -> str | None:
+def find_problem(options: str) -> str | None:
     detector = PageTaskDetector()
     for number in "123":
         detector.add_source({"plugin": "http", "url": "/items", **json.loads(options.replace("N", number))})
-    return detector.warning
+    return detector.problem
 
 
 @pytest.mark.parametrize(
@@ -29,8 +29,8 @@ def find_warning(options: str) -> str | None:
         ('{"body": {"query": "{ items(page: N) { id } }"}}', "page"),
     ],
 )
-def test_the_warning_names_the_parameter(options: str, name: str) -> None:
-    assert repr(name) in str(find_warning(options))
+def test_the_refusal_names_the_parameter(options: str, name: str) -> None:
+    assert repr(name) in str(find_problem(options))
 
 
 @pytest.mark.parametrize(
@@ -54,5 +54,5 @@ def test_the_warning_names_the_parameter(options: str, name: str) -> None:
         '{"url": "/items?page=N", "plugin": "crawl"}',
     ],
 )
-def test_other_differences_and_stated_paging_give_no_warning(options: str) -> None:
-    assert find_warning(options) is None
+def test_other_differences_and_stated_paging_are_no_problem(options: str) -> None:
+    assert find_problem(options) is None

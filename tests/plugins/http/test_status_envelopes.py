@@ -121,21 +121,71 @@ async def test_an_empty_page_ends_a_list_without_a_word(api: FakeApi, end: int, 
 
 
 @pytest.mark.parametrize(
-    ("document", "warns"),
+    ("code", "message"),
+    [
+        (500, "No database connection"),
+        (429, "no more data"),
+        ("503", ""),
+        (7, "Internal error: index was out of range"),
+    ],
+)
+async def test_words_do_not_turn_an_error_into_the_end(api: FakeApi, code: Any, message: str) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        is_first = request.query["page"] == "1"
+        return web.json_response({"code": 0, "msg": "ok", "data": ROWS} if is_first else end)
+
+    api.handler = answer
+    end = {"code": code, "msg": message, "data": None}
+    with pytest.raises(Permanent, match="error-page"):
+        await api.collect_ids(params={"page": "{page}"})
+
+    for words in ("No more data", "page is out of range"):
+        end = {"code": 7, "msg": words, "data": None}
+        assert await api.collect_ids(params={"page": "{page}"}) == list(range(6))
+
+
+async def test_the_usual_code_is_that_of_the_endpoint_whatever_date_its_path_has(api: FakeApi) -> None:
+    pages = {
+        "/sales/2026-12-01": {"code": 1, "msg": "好", "data": ROWS},
+        "/sales/2026-12-02": {"code": 1, "msg": "无", "data": []},
+        "/sales/2026-12-03": {"code": 0, "msg": "忙", "data": []},
+        "/stock/2026-12-03": {"code": 0, "msg": "无", "data": []},
+    }
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.json_response(pages[request.path])
+
+    api.handler = answer
+    api.shared = {}
+    assert await api.collect_ids(url=api.build_url("/sales/2026-12-01")) == list(range(6))
+    assert await api.collect_ids(url=api.build_url("/sales/2026-12-02")) == []
+    with pytest.raises(Permanent, match="code = 0 is not the code of those that have"):
+        await api.collect_ids(url=api.build_url("/sales/2026-12-03"))
+    assert await api.collect_ids(url=api.build_url("/stock/2026-12-03")) == []
+
+
+@pytest.mark.parametrize(
+    ("document", "stops"),
     [
         ({"code": 1, "msg": "请求太快", "data": None}, True),
-        ({"code": 0, "msg": "请求太快", "data": None}, True),
         ({"code": 7, "msg": "請稍後", "data": {}}, True),
+        ({"code": 10429, "msg": "请求太快"}, True),
+        ({"code": 429, "msg": "success", "data": []}, True),
+        ({"code": 0, "msg": "暂无数据", "data": None}, False),
         ({"code": 1, "msg": "操作成功", "data": None}, False),
         ({"code": 0, "msg": "fertig", "data": []}, False),
     ],
 )
-async def test_a_first_envelope_is_no_row_and_warns_if_it_may_be_an_error(
-    api: FakeApi, document: Any, *, warns: bool
+async def test_a_first_envelope_is_no_row_and_stops_if_its_code_may_be_an_error(
+    api: FakeApi, document: Any, *, stops: bool
 ) -> None:
     api.handler = respond_with(lambda: web.json_response(document))
-    batches = await api.collect_batches()
-    assert ([row for batch in batches for row in batch.records], bool(api.warnings)) == ([], warns)
+    if stops:
+        with pytest.raises(Permanent, match="error-page"):
+            await api.collect_batches()
+    else:
+        assert [row for batch in await api.collect_batches() for row in batch.records] == []
+    assert api.warnings == []
 
     (batch,) = await api.collect_batches(response_actions=[{"status": 200, "action": "accept"}], records="@")
     assert list(batch.records) == [document]

@@ -36,8 +36,8 @@ from node.commands.cli.tasks.change import (
     expand_sinks,
     print_task_changes,
     print_task_warnings,
+    refuse_page_tasks,
     send_each_spec,
-    warn_of_page_tasks,
 )
 from node.commands.cli.tasks.code import Bundles, list_unsent_functions, pin_code, send_bundles
 from node.commands.cli.tasks.projects import assign_project, list_named_tasks
@@ -349,8 +349,6 @@ async def _apply_tasks(
         if deletion.rename
     }
 
-    created: list[Task] = []
-
     async def apply_task(spec: dict[str, Any]) -> None:
         send = partial(client.apply_task, waiting.get(_identify_task(spec), spec), reload=reload)
         is_confirmed = _identify_task(spec) in confirmed
@@ -366,12 +364,11 @@ async def _apply_tasks(
         else:
             print(f"{name}: submitted")
             print_task_warnings(after)
-            created.append(after)
         if after.sites and after.sites.count:
             print(f"{name}: runs at {format_summary(after.sites)}")
 
+    refuse_page_tasks(tasks)
     _, refused = await send_each_spec(tasks, apply_task)
-    warn_of_page_tasks(created)
     if not refused:
         return await prune_tasks(client, deletions)
     if deletions:

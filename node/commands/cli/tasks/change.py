@@ -113,18 +113,18 @@ def print_task_changes(before: Task, after: Task) -> None:
     print_task_warnings(after)
 
 
-def warn_of_page_tasks(tasks: list[Task]) -> None:
-    """Warn of tasks that differ only in their page. They were sent one by one, so no node has seen them together."""
-    sources = [task.spec["source"] for task in tasks if "url" in task.spec.get("source", {})]
+def refuse_page_tasks(specs: Specs) -> None:
+    """Refuse tasks that differ only in their page. They are sent one by one, so no node sees them together."""
+    sources = [source for _, spec in specs if isinstance(source := spec.get("source"), dict) and "url" in source]
     if len(sources) < 2:
         return
-    from plugins.http.page_tasks import PageTaskDetector
+    from plugins.http.page_tasks import ONE_PAGE_REMEDY, PageTaskDetector
 
     detector = PageTaskDetector()
     for source in sources:
         detector.add_source(source)
-    if detector.warning:
-        print_warning(detector.warning)
+    if detector.problem:
+        raise CommandError(f"{detector.problem}, so nothing was submitted; {ONE_PAGE_REMEDY}")
 
 
 def print_task_warnings(task: Task) -> None:

@@ -36,7 +36,7 @@ from node.commands.cli.session import (
     send_confirmed,
 )
 from node.commands.cli.tasks.batches import follow_batch, judge_batch
-from node.commands.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec, warn_of_page_tasks
+from node.commands.cli.tasks.change import expand_sinks, print_task_warnings, refuse_page_tasks, send_each_spec
 from node.commands.cli.tasks.code import BulkCode, pin_code, send_bundles
 from node.commands.cli.tasks.show import print_tasks
 from node.commands.cli.tasks.sites import fetch_site_summaries, refuse_waiting
@@ -129,6 +129,7 @@ def submit_tasks(
         raise UsageError("--idempotency-key needs --bulk")
 
     specs = read_spec_files(files, "submit")
+    refuse_page_tasks(specs)
     if any(spec.get("after") for _, spec in specs):  # only the order of the files depends on their tenants
         specs = assign_tenant(specs, fetch_token_tenant(endpoint))
     unsent = pin_code(specs, files, endpoint)
@@ -186,7 +187,6 @@ def _print_submitted_tasks(tasks: list[Task], output: Output, endpoint: Endpoint
     if tasks and (output == "table" or not wait):
         print_tasks(tasks, output)
 
-    warn_of_page_tasks(tasks)
     for task in tasks:
         print_task_warnings(task)
         if wait and task.state == "scheduled" and not task.started_run:

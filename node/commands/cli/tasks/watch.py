@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Literal
 
 from collect_node import AsyncClient, WaitTimeout
 from collect_node._plugin.faults import name_host
-from collect_node._plugin.notices import OVERLAPPING_PAGES
 from collect_node.client.runs import STATES_BY_SEVERITY, has_run_ended, poll_mesh, summarize_runs
 from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
@@ -164,16 +163,13 @@ def _print_held_names(tasks: Sequence[Task]) -> None:
 
 
 def _print_surplus_row_warnings(tasks: Sequence[Task]) -> None:
-    """Print the warnings which say that the sink may have more rows than the user expects.
-
-    Either the run has not replaced the earlier rows as its confirmation had announced, or it has read pages twice.
-    """
+    """Print the warnings of the runs that have not replaced the earlier rows as their confirmation had announced."""
     for task in tasks:
         if task.run is None:
             continue
         for text in task.run.warnings:
             notice = task.run.find_notice(text)
-            if notice and notice.kind in (FORMER_WRITER_NOTICE, OVERLAPPING_PAGES):
+            if notice and notice.kind == FORMER_WRITER_NOTICE:
                 print_warning(f"{get_task_label(task)}: {text}")
 
 

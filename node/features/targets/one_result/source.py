@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from pyroaring import BitMap
 
 from collect_node._plugin.context import NO_CACHE, TARGET
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -37,7 +37,7 @@ from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.one_result import OneResultSource
 from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
-from node.features.targets.lists import read_targets, warn_of_overlapping_pages
+from node.features.targets.lists import read_targets
 from node.features.targets.one_result.lists import (
     HostGroups,
     count_list_hosts,
@@ -104,11 +104,10 @@ class TargetsSource(OneResultSource):
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         targets = await self._read_list()
         await TargetReader(self._task).refuse_own_tables([target for target in targets if not target.error])
-        await warn_of_overlapping_pages(self._task, targets)
 
         groups = group_by_host(self._spec.source, targets)
         if not groups:
-            self._task.notices.report(as_warning("the list of targets is empty, so nothing was changed"))
+            self._task.notices.report(as_note("the list of targets is empty, so nothing was changed"))
         count = min(request.hints.get("shards", 1), MAX_SHARDS)
         # Only the shard of a site knows when its last request was sent.
         parts = deal_targets(groups, count, keeps_hosts_whole=self._visits_sites)

@@ -44,7 +44,7 @@ from node.spec.outside_plugins import PluginReference, find_plugin_references
 from node.spec.problems import InvalidSpec
 from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
 from node.spec.shapes import ShapeChecker
-from plugins.http.page_tasks import PageTaskDetector
+from plugins.http.page_tasks import ONE_PAGE_REMEDY, PageTaskDetector
 
 GROUP_SIZE = 500
 """Lines: the unit in which the mesh packs and places a bulk submit."""
@@ -175,7 +175,20 @@ class BulkSubmit:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)
                 self._unshared_commits.add_task(spec.spec)
-        return CheckedGroup(start // GROUP_SIZE, checked, invalid)
+        return CheckedGroup(start // GROUP_SIZE, self._reject_page_tasks(checked), invalid)
+
+    def _reject_page_tasks(self, checked: list[tuple[int, CheckedSpec]]) -> list[tuple[int, CheckedSpec]]:
+        """Return the lines without those that are pages of one API, and would each read the later pages too."""
+        if self._page_tasks.problem is None:
+            return checked
+        error = ProblemItem(pointer="/source/next", message=self._page_tasks.problem, remedy=ONE_PAGE_REMEDY)
+        valid = []
+        for index, task in checked:
+            if self._page_tasks.is_page_task(task.spec.source):
+                self._reject_line(index, build_validation_error([error]).problem)
+            else:
+                valid.append((index, task))
+        return valid
 
     async def submit_lines(self, group: CheckedGroup) -> None:
         """Hand the valid lines of a group over to the mesh. It waits only when too many groups are under way."""
@@ -228,8 +241,6 @@ class BulkSubmit:
 
         self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
         self._warnings.update(self._unshared_commits.list_warnings())
-        if self._page_tasks.warning:
-            self._warnings.add(self._page_tasks.warning)
         names = set[str]().union(*self._batches.values())
         return BulkSubmitResult(
             accepted=accepted,
