@@ -17,5 +17,6 @@ sequence        the base classes of the sources for Avro, Excel and XML
 xml             the source for XML documents
 parquet_source  the source for Parquet
 parquet_sink    the sink for Parquet, with its column types in parquet_columns and its writer in parquet_tables
+parquet_schema_files  shows widened types to the readers of a folder
 parquet_texts   stores the types that Spark refuses as text, and restores them
 """

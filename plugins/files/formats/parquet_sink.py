@@ -1,7 +1,8 @@
 """Parquet files as a sink.
 
 The columns of the published files are the stored schema, and `SchemaEvolution` fits each batch to them. If they change
-during a run, the earlier parts are rewritten before the run is published. `parquet_columns` chooses the types.
+during a run, the earlier parts are rewritten before the run is published. `parquet_columns` chooses the types, and
+`parquet_schema_files` shows them to the readers of earlier runs' files.
 
 A batch of tasks, and one result of many targets, guess each type from the few rows that arrive first. If a later value
 fits no wider type, such a column becomes text.
@@ -26,6 +27,7 @@ from collect_node.plugin import (
     Columns,
     Erasure,
     Field,
+    Permanent,
     RecordError,
     RecordsRefused,
     Schema,
@@ -36,6 +38,8 @@ from plugins.files.formats import parquet_columns
 from plugins.files.outputs import remove_work_folders
 from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
+from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.log import PublishedRun, PublishLog
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import FileSink, FileSinkOptions
 from plugins.shared.tables.spelling import would_lose_spelling
@@ -204,23 +208,35 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._widened = parquet_columns.find_widened_columns(self.columns)
             self._report_unified_columns([earlier], self.columns)
             self._schema = arrow.to_arrow_schema(schema)
-            self._warn_of_mixed_types(schema)
 
-    def _warn_of_mixed_types(self, schema: Schema) -> None:
-        """Readers take the types of a folder from its first file, and may round the values of the others."""
-        if self.locate_output(self.options.path).folder != self.options.path:
-            return  # a single file is rewritten
-        columns = schema.index_fields()
-        for old in self._kept_fields:
-            new = columns.get(old.name, old)
-            if old.type not in (types.NULL, new.type):
-                self.context.report(
-                    as_warning(
-                        f"the column {old.name} is {old.type} in the earlier files of {self.options.path}, and "
-                        f"{new.type} in the new ones, so a reader may round its values; let the reader combine the "
-                        "schemas of all files, as DuckDB does with union_by_name = true"
-                    )
+    def _update_schema_files(
+        self,
+        folder: OutputFolder,
+        log: PublishLog,
+        run: PublishedRun,
+        versions: list[list[str]],
+        *,
+        has_removed_parts: bool,
+    ) -> None:
+        has_one_schema = not log.archive and len({part.schema for part in log.list_visible_parts()}) <= 1
+        if has_one_schema and not log.schema_files:
+            log.widest_columns = ""
+            return
+
+        from plugins.files.formats.parquet_schema_files import SchemaFiles  # a copy starts faster without it
+
+        try:
+            SchemaFiles(folder, log).update_files(run, versions, has_removed_parts=has_removed_parts)
+        except Permanent as error:
+            # Tasks that began to append at the same time have each chosen their own types.
+            if error.code != "schema-changed":
+                raise
+            self.context.report(
+                as_warning(
+                    f"a column has no common type in the files of {self.options.path}; let the reader combine the "
+                    "schemas of all files, as DuckDB does with union_by_name = true"
                 )
+            )
 
     def _announce_stream(self, batch: Batch) -> None:
         if batch.schema.fields:

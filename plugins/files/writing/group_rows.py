@@ -102,7 +102,7 @@ class GroupRows:
         first = next((commit for commit in self.commits if commit.run.records), self.commits[0])
         context = replace(
             first.plugin,
-            warn=self._defer_notice(first.plugin.warn),
+            warn=self._defer_notice(first.plugin.report),
             count_changed_values=lambda *change: self._changed_values.append(change),
         )
         context = replace_internal(

@@ -36,6 +36,8 @@ from plugins.files.writing.commits import (
 
 LOG_FOLDER = f"{COMMITS_FOLDER}/@log"
 PAGES_FOLDER = "_manifests"
+SCHEMA_FILE = "0-schema.parquet"
+"""Sorts before the parts of all runs, of which "0-submit" is the first; see `formats.parquet_schema_files`."""
 ALIAS_MARK = "+g"
 """Is part of the name under which the log has the run of a guest."""
 RUNS_PER_PAGE = 5
@@ -160,6 +162,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         owner_run: With guests: the generation and id of the owner's last run.
         has_receipts: Further guests are remembered outside the log; see `receipts`.
         guessed: Column -> the batch of tasks that has inferred its type, and may therefore widen it to text.
+        schema_files: The name of each schema file -> the columns that it leaves out.
+        widest_columns: The hash of the columns for which `schema_files` is known to be complete.
         renames: Visible name -> hidden name, of the files that this version adds or replaces.
 
     """
@@ -176,6 +180,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
     owner_run: tuple[int, str] = (0, "")
     has_receipts: bool = False
     guessed: dict[str, str] = {}
+    schema_files: dict[str, list[str]] = {}
+    widest_columns: str = ""
     renames: dict[str, str] = {}
     obsolete_files: list[str] = []
     obsolete_folders: list[str] = []

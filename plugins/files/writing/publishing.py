@@ -70,6 +70,7 @@ class RunPublisher:
 
     `guest_run`: the run whose alias `summary` is. `replace_by`: the name in the folders of the partitions to replace.
     `report_columns`: gets the columns of each commit of the run, and those with which they are published.
+    `update_schema_files`: see `FileSink._update_schema_files`.
     """
 
     folder: OutputFolder
@@ -79,6 +80,7 @@ class RunPublisher:
     empty_partition: str
     compact: bool
     report_columns: Callable[[list[list[str]], list[str]], None]
+    update_schema_files: Callable[..., None]
     guest_run: RunSummary | None = None
     replace_by: str = ""
 
@@ -135,7 +137,11 @@ class RunPublisher:
         self._merge_parts(log, run)
 
         # A new `floor` means that this run has replaced earlier ones.
-        if log.select_result().floor != before.floor or log.sequence == 1:
+        has_new_floor = log.select_result().floor != before.floor
+        if not self.folder.single_file and run.run in log.select_result().runs:
+            has_removed_parts = has_new_floor or bool(self.replace_by)
+            self.update_schema_files(self.folder, log, run, columns, has_removed_parts=has_removed_parts)
+        if has_new_floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
             if before.floor is not None:
                 log.guessed = {}

@@ -65,6 +65,7 @@ def erase_scope_files(store: FileStore, *, plan: bool) -> int:
     log.load_pages(store)
     if not plan:
         store.remove_files([MANIFEST_FILE, *log.obsolete_files, *(part.file for run in log.runs for part in run.parts)])
+        store.remove_files(list(log.schema_files))
         store.remove_folder(COMMITS_FOLDER)
         store.remove_folder(PAGES_FOLDER)
     return sum(part.records for run in log.list_visible_runs() for part in run.parts)

@@ -102,7 +102,7 @@ from plugins.files.writing.guests import (
     write_guest_identity,
 )
 from plugins.files.writing.history import FileHistory, FolderSink, read_journal
-from plugins.files.writing.log import PublishLog, ShardEnd, is_forgotten_run, read_log
+from plugins.files.writing.log import PublishedRun, PublishLog, ShardEnd, is_forgotten_run, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
@@ -471,6 +471,17 @@ class FileSink(
     def _report_unified_columns(self, versions: Sequence[list[str]], unified: list[str]) -> None:
         """Tell the user how values change when rows with these `versions` of the columns get the `unified` ones."""
 
+    def _update_schema_files(
+        self,
+        folder: OutputFolder,
+        log: PublishLog,
+        run: PublishedRun,
+        versions: list[list[str]],
+        *,
+        has_removed_parts: bool,
+    ) -> None:
+        """Add to a version of the log what readers need to combine the files of a new run with the earlier ones."""
+
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:  # noqa: ARG002 -- a hook
         """Write the records of the parts, in order, into one file with these columns. Called without `open`.
 
@@ -762,7 +773,7 @@ class FileSink(
 
         # The name of each of our parts has a tilde.
         others = [name for name in self._store.list_files() if name.endswith(SUFFIXES[self.format]) and "~" not in name]
-        others = [name for name in others if name != MANIFEST_FILE]
+        others = [name for name in others if name != MANIFEST_FILE and name not in log.schema_files]
 
         is_owner = owner.task == task
         history = _build_history(log, owner, task)
@@ -925,6 +936,7 @@ class FileSink(
             empty_partition=self._partitions.choose_folder({}) if self._partitions else "",
             compact=self.options.compact,
             report_columns=self._report_unified_columns,
+            update_schema_files=self._update_schema_files,
         )
 
     def _build_folder(self, task: str) -> OutputFolder:

@@ -143,7 +143,8 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
     runs = log.list_visible_runs() if log else []
     parts = [part for run in runs for part in run.parts]
     problems += [problem for part in parts if (problem := _check_part(store, part, deep=deep)) is not None]
-    unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else ()
+    unlisted = set(_list_visible_files(store, "")) - {part.file for part in parts} if parts else set()
+    unlisted.difference_update(log.schema_files if log else ())
     # A run with `ALIAS_MARK` belongs to another task that appends to this folder.
     records = {run.run: run.records for run in runs if ALIAS_MARK not in run.run}
     problems += [("part", name, UNLISTED_FILE) for name in sorted(unlisted)]

@@ -251,7 +251,8 @@ async def test_a_decimal_without_precision_gains_the_digits_that_it_needs(tmp_pa
     for texts in runs:
         table = pa.table({"v": texts})
         await task.run([make_batch(Columns(table) if columnar else table.to_pylist(), build_schema(v="decimal"))])
-    assert [describe_file(file)[0][1] for file in task.list_files()] == ["DECIMAL(27,9)", *["DECIMAL(38,20)"] * 2]
+    schema_file, *parts = [describe_file(file)[0][1] for file in task.list_files()]
+    assert (schema_file, parts) == ("DECIMAL(38,20)", ["DECIMAL(27,9)", *["DECIMAL(38,20)"] * 2])
     assert task.select("sum(v)") == [(Decimal("-123456789012345655.67666666666666666667"),)]
     assert task.changes == ["column v was widened from decimal(27,9) to decimal(38,20)"]
     assert task.changed_values == {("v", "NaN was stored as null"): 1}
@@ -273,7 +274,8 @@ async def test_later_runs_keep_add_and_widen_columns(tmp_path: Path) -> None:
     await task.run([make_batch([{"a": 2, "b": 2, "void": [1], "c": "x"}], build_schema(a="int64", b="int8"))])
     await task.run([make_batch([{"void": None}])])
     expected = [("a", "BIGINT"), ("b", "BIGINT"), ("void", "JSON"), ("c", "VARCHAR")]
-    assert [describe_file(file) for file in task.list_files()[1:]] == [expected] * 2
+    assert [describe_file(file) for file in task.list_files()[2:]] == [expected] * 2
+    assert describe_file(tmp_path / "out/0-schema.parquet") == expected[:3]
     assert task.select("a, void", "ORDER BY a") == [(1, None), (2, "[1]"), (None, None)]
     assert task.changes == [
         "column a was widened from int32 to int64",

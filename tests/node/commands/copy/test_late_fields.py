@@ -128,7 +128,8 @@ def test_the_retry_of_a_failed_line_widens_its_folder(sites: Sites) -> None:
     retry = find_retry_options(read_result(source, "out/", *LIST, *ONE_BY_ONE, code=3))
 
     sites.broken = set()
-    assert "union_by_name" in str(read_result(source, "out/", *ONE_BY_ONE, *retry).warnings)
+    read_result(source, "out/", *ONE_BY_ONE, *retry)
+    assert sorted(pq.read_table(sorted(map(str, Path("out").rglob("*.parquet"))))["size"].to_pylist()) == ["40", "XL"]
     files = sorted(Path("out").rglob("*~*.parquet"))
     assert {size for file in files for size in pq.read_table(file)["size"].to_pylist()} == {40, "XL"}
 
