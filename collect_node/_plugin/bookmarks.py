@@ -13,6 +13,8 @@ from collect_node._plugin.data import Bookmark, Erasure, RunSummary
 from collect_node._plugin.errors import Permanent
 
 CURSOR_MOVED = "cursor-moved"
+LAST_RESULT_KEY = "last-result"
+"""The entry of `Source.source_state` that describes the result of a full run. Its bookmark keeps no other entry."""
 
 
 def decode_bookmarks(text: str) -> dict[str, Bookmark]:

@@ -418,6 +418,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     stream: str = ""
     needs_schema: bool = True
     """Internal. False if no sink stores types, so that the plan need not infer any."""
+    replaces_rows: bool = False
+    """Internal. Whether a sink loses the earlier rows that this run does not deliver again."""
     needs_order: bool = False
     all_sinks_upsert: bool = False
     generation: int = 0

@@ -217,3 +217,20 @@ async def test_a_repair_from_an_empty_file_needs_a_confirmation(job: Job, table:
     assert table.read_ids() == [1, 2]
     assert (await job.client.diff(job.name, repair=True, yes=True)).state == "repaired"
     assert table.read_ids() == []
+
+
+async def test_one_of_several_files_that_has_become_empty_stops_each_run(job: Job, table: Target) -> None:
+    job.write("a.csv", CSV)
+    job.write("b.csv", b"id,name\n3,c\n")
+    job.write("c.csv", b"")
+    await job.submit({"plugin": "csv", "path": f"{job.name}-in.*.csv", "min_age": 0}, table.sink)
+    second = await job.run()
+    assert (second.state, second.warnings) == ("succeeded", [])
+
+    job.write("b.csv", b"id,name\n")
+    for _ in range(2):
+        assert "b.csv: no rows" in str((await job.run()).error)
+    assert table.read_ids() == [1, 2, 3]
+    job.write("b.csv", b"id,name\n4,d\n")
+    assert (await job.run()).state == "succeeded"
+    assert table.read_ids() == [1, 2, 4]

@@ -253,6 +253,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
         is_hidden: Whether the cursor or the source state may hold a masked or dropped value.
         cursor: The cursor after the run.
         notes: The source state after the run.
+        last_result: What the source has saved about the result that a full run replaces; see `SavedState`.
         empty_fields: The fields that were null in every row of a run; see `SavedState`.
         rejected: The number of rows that are still missing because earlier runs have rejected them.
         rejected_until: The last run that `rejected` covers.
@@ -270,6 +271,7 @@ class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     is_hidden: bool = False
     cursor: Any = None
     notes: dict[str, Any] = {}
+    last_result: Any = None
     empty_fields: tuple[str, ...] = ()
     rejected: int = 0
     rejected_until: str | None = None

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from collect_node._plugin.bookmarks import LAST_RESULT_KEY
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
@@ -585,6 +586,12 @@ class JobPlugins:
         has_typed_sink = any(sink.typed for sink in sinks)
         needs_schema = not sinks or has_typed_sink or self.binder.needs_sample or self.info.runs_code
 
+        replacing = [index for index, sink in enumerate(sinks) if "replace" in sink.modes]
+        source_state = job.notes
+        draft = (job.bookmarks or {}).get(self.info.stream_name)
+        if draft and draft.last_result is not None:  # a full `collect copy` keeps no state folder
+            source_state = source_state | {LAST_RESULT_KEY: draft.last_result}
+
         return CollectRequest(
             task=job.key.task,
             run=job.key.run,
@@ -593,7 +600,8 @@ class JobPlugins:
             ranges=job.ranges,
             since=None if job.since is None else _complete_since(self.info, job.since, sinks),
             hints=job.hints,
-            source_state=job.notes,
+            source_state=source_state,
+            replaces_rows=job.mode == "full" and not all(map(self.info.keeps_deleted_rows, replacing)),
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.info.stream_name,

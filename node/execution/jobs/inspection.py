@@ -487,7 +487,8 @@ async def _add_bookmark(
         bookmarks = decode_bookmarks(sink.content.history.bookmarks)
         draft = replace(draft, lost_runs=tuple(bookmark.run for bookmark in bookmarks.values()))
     else:
-        draft = replace(draft, empty_fields=read_empty_fields(sink.content.history))
+        last_result = saved.last_result if saved else None
+        draft = replace(draft, empty_fields=read_empty_fields(sink.content.history), last_result=last_result)
 
     continues_rows = sink.content.has_records and (sink.identity or sink.keeps_rows)
     needs_columns = continues_rows and plugins.binder.hides and not (saved and saved.names.columns)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data.ordering import advance_cursor
-from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.bookmarks import LAST_RESULT_KEY, decode_bookmarks
 from collect_node._plugin.data import Bookmark
 from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import Checkpoint, CollectError, SinkHistory
@@ -44,6 +44,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         places, aliases: Digests of the source's address and server, and other keys by which a job may find this
             bookmark; see `BookmarkDraft`.
         empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
+        last_result: The entry `LAST_RESULT_KEY` of the source state, which is all that a full run passes on.
 
     """
 
@@ -60,6 +61,7 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     places: tuple[str, ...] = ()
     aliases: tuple[str, ...] = ()
     empty_fields: tuple[str, ...] = ()
+    last_result: Any = None
 
     def drop_cursor(self) -> "SavedState":
         return replace(self, cursor=None, notes={}, is_lost=True)
@@ -120,7 +122,9 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
     )
 
     cursor = draft.cursor if end is None else find_cursor(job, end)
-    if job.mode != "full":
+    if job.mode == "full":
+        state = replace(state, last_result=draft.notes.get(LAST_RESULT_KEY))
+    else:
         state = replace(state, cursor=cursor, notes=draft.notes)
         cipher = create_mask_cipher(plugins)
         if cipher.encrypts:

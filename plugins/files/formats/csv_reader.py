@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from collect_node._data import ordering, types
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, parse_type
 from collect_node.plurals import format_count
@@ -261,7 +262,7 @@ class CsvReader(BlockReader):
         if options.header is None and csv_dialect.looks_like_data(names):
             problem = f"the first line begins with {names[0].strip()}, but is read as the header"
             remedy = SetOption("source.header", value=False, text="set header = false")
-            self.warnings = [f"{self._name}: {problem}; if it is data, {remedy}, otherwise header = true"]
+            self.warnings = [as_warning(f"{self._name}: {problem}; if it is data, {remedy}, otherwise header = true")]
 
         if options.header is False:  # the first row is data, and only tells the number of columns
             self._text.rewind()
@@ -301,7 +302,7 @@ class CsvReader(BlockReader):
             problem = f"the rows have one field more than the header, so the first is read as {self.columns[0]}"
             self.warnings = [
                 *self.warnings,
-                f"{self._name}: {problem}; if that is wrong, set header = false and skip_lines",
+                as_warning(f"{self._name}: {problem}; if that is wrong, set header = false and skip_lines"),
             ]
 
         wider = csv_dialect.find_wider_table(len(self.columns), sample) if self._header else None
@@ -393,7 +394,7 @@ class CsvReader(BlockReader):
                 f"{self._input_file.label}: the table seems to begin in line {title_lines + 1}; if so, "
                 f"{self._suggest_options()}. If line {self._line} is the header, set header = true"
             )
-            self.warnings = [warning]
+            self.warnings = [as_warning(warning)]
 
     def _warn_of_later_tables(self) -> None:
         """Look for several tables if the file is short enough to be in memory, and has a blank line inside."""
@@ -405,7 +406,7 @@ class CsvReader(BlockReader):
         blocks = sum(is_filled for is_filled, _ in itertools.groupby(are_filled))
         if blocks > 1 and (problem := self._detect_layout().describe_later_tables()):
             self._has_later_tables = True
-            self.warnings = [*self.warnings, f"{self._input_file.label}: {problem}"]
+            self.warnings = [*self.warnings, as_warning(f"{self._input_file.label}: {problem}")]
 
     def _suggest_table_start(self, lines_above: int, row: Sequence[str]) -> str:
         """Word the remedy for a header that is too short. `row`: the first one of the usual width."""

@@ -23,6 +23,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node._data import types
 from collect_node._data.values import to_json_value
+from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node._plugin.options import InvalidOption, require_package
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tree import is_pattern
@@ -210,7 +211,7 @@ class ExcelReader(SequenceReader):
     """Reads the selected sheets of one workbook, one after the other."""
 
     options: ExcelOptions
-    warnings: list[str]
+    warnings: list[NoticeText]
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         sheet = self.options.sheet
@@ -257,7 +258,7 @@ class ExcelReader(SequenceReader):
             sheet = ""
             for kind, content in read_messages(self._output, self._name):
                 if kind == "warning":
-                    self.warnings = list(dict.fromkeys([*self.warnings, f"{self._name}: {content}"]))
+                    self.warnings = list(dict.fromkeys([*self.warnings, as_warning(f"{self._name}: {content}")]))
                 elif kind == "merges":
                     self._merges[sheet] = list(itertools.starmap(layout.MergedRange, content))
                 else:
@@ -306,9 +307,11 @@ class ExcelReader(SequenceReader):
             )
         if guess:
             self.warnings.append(
-                f"{self._input_file.label}: the header seems to be in {_name_rows(guess)}; if so, "
-                f"{self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
-                f"{self._name_option('header_row', sheet)} = {start}"
+                as_warning(
+                    f"{self._input_file.label}: the header seems to be in {_name_rows(guess)}; if so, "
+                    f"{self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
+                    f"{self._name_option('header_row', sheet)} = {start}"
+                )
             )
         if scan.later_tables:
             self._warn_of_later_tables(sheet, scan)
@@ -343,9 +346,11 @@ class ExcelReader(SequenceReader):
         scan.later_tables = {row: above for row, above in scan.later_tables.items() if row <= last_row}
         if formulas:
             self.warnings.append(
-                f"{self._name}, sheet {sheet}: "
-                f"null is read for {format_count(formulas, 'formula')} without a stored result; "
-                "open the workbook in Excel and save it"
+                as_warning(
+                    f"{self._name}, sheet {sheet}: "
+                    f"null is read for {format_count(formulas, 'formula')} without a stored result; "
+                    "open the workbook in Excel and save it"
+                )
             )
         return scan
 
@@ -364,7 +369,7 @@ class ExcelReader(SequenceReader):
         for options, count in zip(settings, scan.count_rows_below_tables(), strict=False):
             options[self._name_option("skip_footer", sheet)] = count
         problem = layout.describe_later_tables(f"row {headers[0]}", settings)
-        self.warnings.append(f"{self._input_file.label}: {problem}")
+        self.warnings.append(as_warning(f"{self._input_file.label}: {problem}"))
 
     def _suggest_options(self, sheet: str, header: layout.Header, scan: _Scan) -> str:
         """Word the options that select this header, and leave out the footer."""

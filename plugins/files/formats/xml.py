@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, Any
 
 from collect_node._data import types
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import require_package
 from collect_node.plugin import CollectRequest, Field, Permanent, Record, about
 from plugins.files.formats.json_types import TypedJsonOptions
@@ -298,7 +299,9 @@ class XmlReader(SequenceReader):
         self._builder = RecordBuilder(self.options.lists)
         if has_attribute_defaults(root):
             problem = "the default values of attributes in its DTD are not filled in"
-            self.warnings = [f"{self._name}: {problem}; to get them, convert the file with `xmllint --dtdattr`"]
+            self.warnings = [
+                as_warning(f"{self._name}: {problem}; to get them, convert the file with `xmllint --dtdattr`")
+            ]
 
         for parent in root.iter():
             if len(parent) > 1:

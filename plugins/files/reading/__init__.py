@@ -7,6 +7,7 @@ edits          finds out whether the bytes that a run has read were edited since
 published      lists the files of a sink's folder through its manifest
 repeated_records  finds the files that repeat the records of a file that they have replaced
 replaced_results  finds the folders of sinks whose files repeat rows that were collected
+last_result    finds the files that are empty or smaller, compared with the result that a full run replaces
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
 encoding_check refuses a file that is in another encoding as a whole
 layout         finds the header and the footer of a table that was made for people

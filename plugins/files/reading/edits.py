@@ -36,6 +36,10 @@ class ReadBytes(NamedTuple):
         """Check whether the file has been written to since."""
         return bool(self.stamp) and self.stamp != hash_text(input_file.file.stamp)
 
+    def may_hide_edit(self, input_file: InputFile) -> bool:
+        """Check whether the file has been written to, and there is no checksum to compare."""
+        return self.checksum < 0 and self.is_outdated(input_file)
+
     def is_edited(self, input_file: InputFile) -> bool:
         """Check whether these bytes are known to differ now."""
         if self.checksum < 0 or not self.is_outdated(input_file):
@@ -44,10 +48,11 @@ class ReadBytes(NamedTuple):
 
 
 class ReadRecorder:
-    """Computes the checksums of one plan. `unverified`: the names of the files that may have been edited unnoticed."""
+    """Computes the checksums of one plan. `unverified`: the files that may have been edited unnoticed."""
 
     def __init__(self) -> None:
-        self.unverified: list[str] = []
+        self.unverified: dict[str, bool] = {}
+        """The name of each -> whether it has grown, which explains the write."""
         self._bytes_left = MAX_CHECKED_BYTES
 
     def record_read(self, input_file: InputFile, end: int | None, earlier: ReadBytes | None) -> ReadBytes:
@@ -76,7 +81,7 @@ class ReadRecorder:
         if not earlier.is_outdated(input_file):
             return earlier.checksum
         if earlier.checksum == UNKNOWN or end == earlier.end:
-            self.unverified.append(input_file.name)
+            self.unverified[input_file.name] = end != earlier.end
         return REPORTED
 
 

@@ -4,6 +4,7 @@ import json
 from collections.abc import Callable
 from typing import IO
 
+from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node.plugin import Permanent, Retryable
 from plugins.files.outputs import MANIFEST_FILE, NO_PARTS
 from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
@@ -17,9 +18,9 @@ def is_manifest_path(path: str) -> bool:
 class PublishedParts(FileLocation):
     """The files that the manifests of another location list."""
 
-    def __init__(self, manifests: FileLocation, warn: Callable[[str], None]) -> None:
+    def __init__(self, manifests: FileLocation, report: Callable[[NoticeText], None]) -> None:
         self._manifests = manifests
-        self._warn = warn
+        self._report = report
 
     def list_files(self) -> list[StoredFile]:
         manifests = self._manifests.list_files()
@@ -35,7 +36,9 @@ class PublishedParts(FileLocation):
     def _list_parts(self, manifest: StoredFile) -> list[StoredFile]:
         names, is_complete = list_published_names(self._manifests, manifest)
         if not is_complete:
-            self._warn(f"{manifest.name}: the run that has written this folder was incomplete, so rows may be missing")
+            # The copy equals what the folder shows, and the run of its writer has already ended as partial.
+            problem = "the run that has written this folder was incomplete, so rows may be missing"
+            self._report(as_warning(f"{manifest.name}: {problem}"))
         return [_require_file(self._manifests, manifest, name) for name in names]
 
 

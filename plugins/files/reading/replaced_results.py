@@ -8,7 +8,8 @@ manifest listed. The result was replaced if the manifest lists neither any more.
 is a folder from which another program has taken the files. A run during a publish may see the new files with the old
 manifest; the next run then finds the replacement.
 
-A manifest is proof, whatever the size of the result. Without one, only `repeated_records` can tell.
+A manifest is proof of a replacement, whatever the size of the result. Only `repeated_records` can show that the new
+result has none of the old rows.
 """
 
 import contextlib

@@ -9,7 +9,7 @@ under an earlier name. The entry applies if the content matches.
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from plugins.files.reading.edits import ReadBytes, ReadRecorder
 from plugins.files.reading.lines import find_resume_offset
@@ -18,6 +18,7 @@ from plugins.files.stores.inputs import InputFile, compute_fingerprint, hash_con
 
 _ROTATED_NAME = re.compile(r"(?P<name>.+?)(?P<sign>[._-])(?P<number>\d[\d._-]*)(?P<suffix>(?:\.[A-Za-z]\w*)?)")
 
+Rereads = Literal["none", "same-size", "all"]
 OffsetToPosition = Callable[[InputFile, int], int | None]
 """Gives the position in a compressed file after this many decompressed bytes; None if the format cannot tell."""
 
@@ -26,17 +27,17 @@ class UnreadSegments(NamedTuple):
     """The parts of the files that a run must read.
 
     `new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
-    `cut_files`: the names of the files whose last line was read before it was complete.
+    `cut_lines`: the beginnings of the lines that were read before they were complete.
     `entry_ids`: for each file that begins with what a run has read, the id that it had then.
-    `unverified_files`: the names of those among them that may have been edited, and have no checksum to tell.
+    `unverified_files`: those among them that may have been edited; see `ReadRecorder.unverified`.
     """
 
     new: list[Segment]
     replaced: list[Segment]
     seen_files: dict[str, Any]
-    cut_files: list[str]
+    cut_lines: list[Segment]
     entry_ids: dict[str, str]
-    unverified_files: list[str]
+    unverified_files: dict[str, bool]
 
 
 def find_unread_segments(
@@ -44,9 +45,18 @@ def find_unread_segments(
     seen_files: Mapping[str, Any],
     find_end: Callable[[InputFile], int],
     to_position: OffsetToPosition,
+    *,
+    rereads: Rereads,
 ) -> UnreadSegments:
-    """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file."""
+    """Find the segments that no run has read. `find_end`: gives the end of the records in a plain file.
+
+    `rereads`: which files count as replaced if they were written to, and have no checksum that could rule out an edit.
+    """
     entry_ids = {input_file.id: name for input_file in inputs if (name := _find_seen_entry_id(input_file, seen_files))}
+    if rereads != "none":
+        for input_file, earlier_end in _list_unverifiable_files(inputs, seen_files, entry_ids):
+            if rereads == "all" or earlier_end is None or earlier_end == find_end(input_file):
+                del entry_ids[input_file.id]
     recorder = ReadRecorder()
     result = UnreadSegments([], [], {}, [], entry_ids, recorder.unverified)
     moved = {entry_id for file_id, entry_id in entry_ids.items() if file_id != entry_id}
@@ -72,7 +82,7 @@ def find_unread_segments(
             start = find_resume_offset(input_file, read) if input_file.is_plain else to_position(input_file, read)
             is_new = start is not None  # otherwise the compressed file is read again from its start
             if input_file.is_plain and (start or 0) < read:  # the last line that was read has grown
-                result.cut_files.append(input_file.name)
+                result.cut_lines.append(Segment(input_file, start, read))
 
         segment = pin_segment(input_file, start, end)
         if is_new:
@@ -81,6 +91,17 @@ def find_unread_segments(
             result.replaced.append(segment)
         result.seen_files[input_file.id] = _make_seen_entry(input_file, recorder.record_read(input_file, end, earlier))
     return result
+
+
+def _list_unverifiable_files(
+    inputs: Sequence[InputFile], seen_files: Mapping[str, Any], entry_ids: Mapping[str, str]
+) -> Iterator[tuple[InputFile, int | None]]:
+    """Yield the files that may hide an edit under their old name, each with the end of what was read."""
+    for input_file in inputs:
+        if entry_ids.get(input_file.id) == input_file.id:
+            earlier = ReadBytes(*seen_files[input_file.id][2:])
+            if earlier.may_hide_edit(input_file):
+                yield input_file, earlier.end
 
 
 def _make_seen_entry(input_file: InputFile, read: ReadBytes) -> list[Any]:

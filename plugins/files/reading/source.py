@@ -10,7 +10,7 @@ The plan fixes how much of a plain file is read. A shard never reads past its `e
 
 New data. The plan of an incremental or range run saves how far each file is read. The next run reads the new files, and
 what was appended to the others. So a row that comes late is collected whatever its date. If a file was replaced, the
-next incremental run reads it again and keeps the rows above the cursor. It warns if rows may repeat.
+next incremental run reads it again and keeps the rows above the cursor. Rows that would be appended again are a doubt.
 """
 
 import asyncio
@@ -30,11 +30,13 @@ import msgspec
 
 from collect_node._data import ordering, types
 from collect_node._data.values import infer_type
+from collect_node._plugin.bookmarks import LAST_RESULT_KEY
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.evolution import MAX_FIELDS
 from collect_node._plugin.faults import UNFINISHED_LINE
-from collect_node._plugin.notices import as_note, as_warning
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
 from collect_node._plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
+from collect_node._plugin.outcomes import EMPTY_FILE, PARTIAL_FILE, REPEATED_FILE
 from collect_node._plugin.tree import escape_name, is_pattern
 from collect_node.plugin import (
     Batch,
@@ -56,11 +58,11 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
-from plugins.files.reading.lines import find_complete_end, find_sample_offsets
+from plugins.files.reading.lines import find_complete_end, find_resume_offset, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
 from plugins.files.reading.repeated_records import RecordSamples, Repetition
 from plugins.files.reading.replaced_results import SinkFolders
-from plugins.files.reading.seen_files import UnreadSegments, find_unread_segments
+from plugins.files.reading.seen_files import Rereads, UnreadSegments, find_unread_segments
 from plugins.files.reading.shards import (
     Segment,
     build_shard_plan,
@@ -92,7 +94,7 @@ from plugins.files.stores.inputs import (
     translate_read_errors,
 )
 from plugins.files.stores.sftp import Sftp
-from plugins.files.stores.uploads import CompleteFiles, UploadRules, detect_writer
+from plugins.files.stores.uploads import CompleteFiles, UploadRules, detect_writer, may_hide_upload
 from plugins.files.writing.merging import is_compacted_file
 from plugins.files.writing.partitions import (
     add_partition_values,
@@ -107,6 +109,8 @@ from plugins.shared.records.formats import check_layouts
 
 if TYPE_CHECKING:
     import pyarrow as pa
+
+    from plugins.files.reading.last_result import LastResult
 
 DEFAULT_SHARD_BYTES = 32 << 20
 """Bytes of a shard if the run asks for no number of shards: a few seconds of work."""
@@ -274,7 +278,7 @@ class SegmentReader:
     schema = Schema()
     """The fields of the records, as far as they are known. Batches carry it."""
     position = 0
-    warnings: Sequence[str] = ()
+    warnings: Sequence[NoticeText] = ()
     """What the user must know about how the file is read."""
     notes: list[str]
     """What the reader has chosen, or suggests. It may add more while it reads; the source removes those it reports."""
@@ -502,7 +506,7 @@ class FileSource(Source[FileOptionsT]):
                     code="path",
                     remedy="download the folder, or name one of its files in path",
                 )
-            self._location = PublishedParts(self._location, context.warn)
+            self._location = PublishedParts(self._location, context.report)
         self._input_options = InputOptions(
             compression=self.options.compression,
             member=self.options.member,
@@ -582,7 +586,7 @@ class FileSource(Source[FileOptionsT]):
             with contextlib.closing(reader):
                 await self._call_blocking(reader.prepare_output, context)
                 for warning in reader.warnings:
-                    self.context.report(as_warning(warning))
+                    self.context.report(warning)
                 self._report_notes(reader)
                 reader.schema = self._add_file_field(reader.schema)
 
@@ -745,7 +749,7 @@ class FileSource(Source[FileOptionsT]):
 
     # ---- planning
 
-    def _list_inputs(self, mode: str = "") -> list[InputFile]:
+    def _list_inputs(self, mode: str = "", last: "LastResult | None" = None) -> list[InputFile]:
         """List the inputs that are not being uploaded: for a run in this mode, or else for a sample."""
         needs: dict[str, Any] = {"": "any", "incremental": "none"}
         follows: Any = "none" if mode == "full" else "closed"
@@ -755,9 +759,11 @@ class FileSource(Source[FileOptionsT]):
             has_lines=not self.counts_records,
             need=needs.get(mode, "all"),
             follows="all" if (mode or "incremental") in self.log_modes else follows,
+            has_shrunk=last.has_shrunk if last else None,
         )
+        location = CompleteFiles(self._location, rules, self.context.report, self._stop)
         try:
-            return list_inputs(CompleteFiles(self._location, rules, self.context.warn, self._stop), self._input_options)
+            return list_inputs(location, self._input_options)
         except NoMatchingFile:
             if mode != "incremental":
                 raise
@@ -771,7 +777,8 @@ class FileSource(Source[FileOptionsT]):
 
     def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
         self._set_mode(request)
-        inputs = self._list_inputs(request.mode)
+        last = _load_last_result(request) if request.replaces_rows and LAST_RESULT_KEY in request.source_state else None
+        inputs = self._list_inputs(request.mode, last)
         self._column_flags = self._flag_partition_columns(inputs)
         wanted = request.hints.get("shards")
         self.planned_bytes = sum(input_file.size for input_file in inputs)
@@ -780,7 +787,11 @@ class FileSource(Source[FileOptionsT]):
             size = max(size, request.hints.get("shard_bytes", 0))
 
         if request.mode == "full":
+            self._check_empty_files(request, inputs)
             return self._plan_full_run(request, inputs, size)
+        if LAST_RESULT_KEY in request.source_state:  # the task had another mode, whose runs count as none
+            seen_files = {key: entry for key, entry in request.source_state.items() if key != LAST_RESULT_KEY}
+            request = msgspec.structs.replace(request, source_state=seen_files)
         unread = self._find_unread_data(request, inputs)
         if request.range is None:
             return self._plan_incremental_run(request, inputs, unread, size)
@@ -798,26 +809,58 @@ class FileSource(Source[FileOptionsT]):
         return plans + self._plan_shards(unread.new, size, first=len(plans), flags="nr")
 
     def _plan_full_run(self, request: CollectRequest, inputs: Sequence[InputFile], size: float) -> list[ShardPlan]:
-        whole = [self._pin_whole_file(input_file) for input_file in inputs]
-        empty = [input_file.name for input_file in inputs if input_file.size == 0]
-        if empty and len(inputs) > 1:
-            self.context.report(
-                as_warning(
-                    f"{', '.join(empty[:5])}: zero bytes, so no rows come from there; if an export has failed, repeat "
-                    "it and run again, and otherwise remove the file"
-                )
-            )
-
+        whole = [self._pin_complete_lines(input_file) for input_file in inputs]
         self._plan_schema(request, whole)
         return self._plan_ordered_shard(whole) if request.needs_order else self._plan_shards(whole, size)
 
+    def _check_empty_files(self, request: CollectRequest, inputs: Sequence[InputFile]) -> None:
+        """Doubt a full run that would drop the rows of a file that is now empty. Sets `source_state`."""
+        blank = [input_file for input_file in inputs if input_file.size == 0 and len(inputs) > 1]
+        if not (request.replaces_rows and self._needs_last_result(inputs)):
+            if blank:
+                self.context.report(as_note(f"{_name_files(blank)}: zero bytes, so no rows come from there"))
+            return
+
+        from plugins.files.reading.last_result import encode_sizes
+
+        last = _load_last_result(request)
+        empty = last.find_empty_files(inputs, self._has_rows) if len(inputs) > 1 else []
+        self.source_state = {LAST_RESULT_KEY: encode_sizes(inputs, empty)}
+        if len(empty) == len(inputs):  # `expect.records` decides about a result without rows
+            return
+
+        remedy = "if an export has failed, repeat it and run again, and otherwise remove the file"
+        if emptied := list(filter(last.has_rows_of, empty)):
+            problem = f"{_name_files(emptied)}: no rows, although the last result has rows from there"
+            self.context.report(EMPTY_FILE.attach(problem, remedy))
+        if unknown := [input_file for input_file in blank if not last.has_file(input_file)]:
+            self.context.report(as_warning(f"{_name_files(unknown)}: zero bytes, so no rows come from there; {remedy}"))
+
+    def _needs_last_result(self, inputs: Sequence[InputFile]) -> bool:
+        """Check whether the next run may find one of several files empty, or meet an upload that has paused."""
+        path = self.options.path
+        if isinstance(self._location, PublishedParts):  # a manifest lists complete files, under new names each time
+            return False
+        may_be_several = len(inputs) > 1 or (is_pattern(path) and not path.startswith(("http://", "https://")))
+        return may_be_several or any(may_hide_upload(input_file.file) for input_file in inputs)
+
+    def _has_rows(self, input_file: InputFile) -> bool:
+        try:
+            with contextlib.closing(self._read_chunks(self._pin_whole_file(input_file))) as chunks:
+                return any(records for records, _ in chunks)
+        except Permanent:  # the shard of that file reports it
+            return True
+
     def _find_unread_data(self, request: CollectRequest, inputs: Sequence[InputFile]) -> UnreadSegments:
-        """Find what no run has read, warn of what may repeat, and set `source_state` for the next run."""
+        """Find what no run has read, report what would repeat, and set `source_state` for the next run."""
         seen_files = request.source_state
-        unread = find_unread_segments(inputs, seen_files, self._find_complete_end, self._offset_to_position)
+        unread = find_unread_segments(
+            inputs, seen_files, self._find_complete_end, self._offset_to_position, rereads=self._choose_rereads(request)
+        )
         self._check_compacted_files(request, unread.new)
-        self.source_state = unread.seen_files | self._warn_of_repeated_rows(request, inputs, unread)
-        self._warn_of_changed_files(unread)
+        self.source_state = unread.seen_files | self._check_repeated_rows(request, inputs, unread)
+        self._report_cut_lines(request, unread.cut_lines)
+        self._report_unverified_files(unread.unverified_files)
 
         if len(seen_files) + len(self.source_state) > MAX_SEEN_FILES:
             raise Permanent(
@@ -842,66 +885,82 @@ class FileSource(Source[FileOptionsT]):
         return plans + self._plan_shards(new, size, first=len(plans), flags="n")
 
     def _check_compacted_files(self, request: CollectRequest, new: Sequence[Segment]) -> None:
-        """Raise Permanent if a new file may repeat the rows of files that were read. Only warn if a sink upserts."""
+        """Raise Permanent if a new file may repeat the rows of files that were read, unless all sinks upsert."""
         if not (request.source_state and any(is_compacted_file(segment.input_file.name) for segment in new)):
             return
         problem = (
             f"path {self.options.path!r}: a sink with compact = true has merged its files, so rows that were collected "
             "before cannot be told from new ones"
         )
-        if not request.needs_order:
+        if not request.all_sinks_upsert:
             raise Permanent(
                 problem,
                 code="source-compacted",
                 remedy=("copy in full, upsert by a key, or turn compact off and ", self.context.refresh),
             )
-        self.context.report(as_warning(f"{problem}, and are collected again; to avoid that, turn compact off"))
+        self.context.report(as_note(f"{problem}, and are collected again; to avoid that, turn compact off"))
 
-    def _warn_of_changed_files(self, unread: UnreadSegments) -> None:
-        for name in unread.cut_files:
-            self.context.report(
-                as_warning(
-                    f"{name}: an earlier run read a line before it was complete. The whole line is read now, but the "
-                    "sink may also have its beginning as a row; remove that row, and set min_age to the longest pause"
-                )
-            )
-        if unread.unverified_files:
-            self.context.report(
-                as_warning(
-                    f"{', '.join(unread.unverified_files[:5])}: written to again, and too much data to check whether "
-                    "rows that were collected have been edited, so only appended rows are read, also in later runs; "
-                    "if rows can be edited, copy in full"
-                )
-            )
+    def _choose_rereads(self, request: CollectRequest) -> Rereads:
+        """Choose which files are read again because they are too large to rule out an edit. Only an upsert can."""
+        if not request.all_sinks_upsert or request.range is not None:
+            return "none"
+        # A log grows all the time. A cursor would keep the late rows of a grown file out, if it counted as replaced.
+        return "same-size" if self.log_modes or request.since is not None else "all"
 
-    def _warn_of_repeated_rows(
+    def _report_cut_lines(self, request: CollectRequest, lines: Sequence[Segment]) -> None:
+        """Report the halves of lines that an earlier run has stored as rows. Stopping would not take them back."""
+        for line in filter(self._is_row, lines):
+            problem = (
+                f"{line.input_file.name}: an earlier run read a line before it was complete. The whole line is read "
+                "now, but the sink may also have its beginning as a row"
+            )
+            remedy = "remove that row, and set min_age to the longest pause"
+            if request.all_sinks_upsert:  # the whole line overwrites the row, unless the key was cut
+                self.context.report(as_warning(f"{problem} with another key; {remedy}"))
+            else:
+                self.context.report(msgspec.structs.replace(PARTIAL_FILE, effect="gap").attach(problem, remedy))
+
+    def _is_row(self, line: Segment) -> bool:
+        """Check whether a piece of a line was read as a record, and not as the header or as a dead letter."""
+        segment = line if line.start else Segment(line.input_file, None, line.end)
+        with contextlib.suppress(Permanent), contextlib.closing(self._read_chunks(segment)) as chunks:
+            return any(records for records, _ in chunks)
+        return False
+
+    def _report_unverified_files(self, files: Mapping[str, bool]) -> None:
+        if not files:
+            return
+        declare = as_note if all(files.values()) else as_warning  # only a file that has grown explains the write
+        self.context.report(
+            declare(
+                f"{', '.join(list(files)[:5])}: written to again, and too much data to check whether rows that were "
+                "collected have been edited, so only appended rows are read, also in later runs; if rows can be "
+                "edited, copy in full"
+            )
+        )
+
+    def _check_repeated_rows(
         self, request: CollectRequest, inputs: Sequence[InputFile], unread: UnreadSegments
     ) -> dict[str, Any]:
-        """Warn if rows may be collected again, unless all sinks upsert. Returns entries for `source_state`."""
+        """Doubt a run that would collect rows again, unless all sinks upsert. Returns entries for `source_state`."""
         folders = SinkFolders(self._location, inputs, request.source_state)
         entries = folders.make_entries()
         if request.all_sinks_upsert:
             return entries
 
         has_cursor = request.since is not None or request.range is not None
-        manifests = list(folders.find_replaced_results(unread, has_cursor=has_cursor))
-        for manifest in manifests:
-            self.context.report(
-                as_warning(
-                    f"{manifest}: files that were collected have been replaced, so their rows are collected again; to "
-                    "avoid duplicates, copy in full or upsert by a key"
-                )
-            )
-
         samples = RecordSamples(
             request.source_state, unread, read_chunks=self._read_chunks, identify_origin=self._identify_origin
         )
-        if not manifests:
-            repetition = samples.find_repetition(has_cursor=has_cursor, min_share=self.recurring_share)
-            if repetition is not None:
-                self.context.report(
-                    as_warning(_describe_repetition(repetition, is_replaced=repetition.segment in unread.replaced))
-                )
+        repetition = samples.find_repetition(has_cursor=has_cursor, min_share=self.recurring_share)
+        manifest = next(folders.find_replaced_results(unread, has_cursor=has_cursor), "")
+        has_only_new_rows = samples.has_compared and repetition is None
+
+        if manifest and not has_only_new_rows:
+            problem = f"{manifest}: files that were collected have been replaced, and their rows would be stored twice"
+            self.context.report(REPEATED_FILE.attach(problem, "to avoid duplicates, copy in full or upsert by a key"))
+        elif repetition is not None:
+            self.context.report(_describe_repetition(repetition, is_replaced=repetition.segment in unread.replaced))
         return entries | samples.make_entry()
 
     def _read_chunks(self, segment: Segment) -> Generator[tuple[list[Record], int], None, None]:
@@ -917,6 +976,13 @@ class FileSource(Source[FileOptionsT]):
 
     def _pin_whole_file(self, input_file: InputFile) -> Segment:
         return pin_segment(input_file, None, self._find_data_end(input_file) if input_file.is_plain else None)
+
+    def _pin_complete_lines(self, input_file: InputFile) -> Segment:
+        """Pin a file for a full run. Of a log that a program has open, an unfinished last line is left out."""
+        is_log = "full" in self.log_modes and input_file.is_plain and self.options.min_age != 0
+        if is_log and detect_writer(input_file.file):
+            return pin_segment(input_file, None, self._find_complete_end(input_file))
+        return self._pin_whole_file(input_file)
 
     def _offset_to_position(self, input_file: InputFile, size: int) -> int | None:  # noqa: ARG002 -- for subclasses
         """Return the position after `size` decompressed bytes of a file, or None if the format cannot tell."""
@@ -1041,7 +1107,7 @@ class FileSource(Source[FileOptionsT]):
             raise self._build_file_changed_error()
 
     def _check_after_reading(self, segment: Segment, mode: str) -> None:
-        """Raise Permanent if the file was changed in place. Warn if a full run misses what was appended to it."""
+        """Raise Permanent if the file was changed in place. Report what a full run misses of a file that grew."""
         self._check_file_unchanged(segment)
         before = segment.input_file.file
         # Only a local file can be checked cheaply. `stamp` is its size and the time of its last write.
@@ -1056,28 +1122,48 @@ class FileSource(Source[FileOptionsT]):
         # With `min_age = 0`, the user has asked to read files as they are. A file may have grown while it was read, or
         # between the plan and the start of this shard.
         if mode == "full" and segment.input_file.is_plain and self.options.min_age != 0:
-            is_whole = segment.start is None and segment.end is not None
-            if now.size > before.size or (is_whole and self._find_data_end(segment.input_file) > (segment.end or 0)):
-                self.context.report(
-                    as_warning(f"{before.name} grew during the run; the rows that were added are not copied")
-                )
+            self._report_growth(segment, has_grown=has_grown)
+
+    def _report_growth(self, segment: Segment, *, has_grown: bool) -> None:
+        input_file = segment.input_file
+        end = segment.end
+        has_more = end is not None and (has_grown or input_file.size > end)
+        if end and has_more and find_resume_offset(input_file, end) < end:
+            problem = f"{input_file.name} grew during the run, and its last line was read before it was complete"
+            remedy = "start a new run when the file is complete"
+            self.context.report(PARTIAL_FILE.attach(problem, remedy))
+
+        is_whole = segment.start is None and end is not None
+        if has_grown or (is_whole and self._find_data_end(input_file) > (end or 0)):
+            self.context.report(as_note(f"{input_file.name} grew during the run; the next run copies the added rows"))
 
     def _build_file_changed_error(self) -> Permanent:
         change = "the file is gone, or may have changed since the run was planned"
         return build_file_changed_error(f"path {self.options.path!r}", change)
 
 
-def _describe_repetition(repetition: Repetition, *, is_replaced: bool) -> str:
+def _load_last_result(request: CollectRequest) -> "LastResult":
+    from plugins.files.reading.last_result import LastResult  # a copy of one file starts faster without it
+
+    return LastResult(request.source_state.get(LAST_RESULT_KEY, {}))
+
+
+def _name_files(inputs: Sequence[InputFile]) -> str:
+    names = ", ".join(input_file.name for input_file in inputs[:3])
+    return f"{names} and {len(inputs) - 3:,} more" if len(inputs) > 3 else names
+
+
+def _describe_repetition(repetition: Repetition, *, is_replaced: bool) -> NoticeText:
     name = repetition.segment.input_file.name
-    if repetition.has_equal_records:
-        problem = f"{name} has rows that equal those of a replaced or removed file; unless they are new, they are"
+    third = "set a cursor field" if is_replaced else "set file_field to tell the rows of different files apart"
+    remedy = f"to avoid duplicates, copy in full, upsert by a key, or {third}"
+    if repetition.is_evident:
+        return REPEATED_FILE.attach(f"{name} has rows that equal those of a replaced or removed file", remedy)
+    if repetition.equal_records:
+        problem = f"{name} has a row that equals one of a replaced or removed file"
     else:
-        problem = (
-            f"{name} is read from its start, and could not be compared with a replaced or removed file, as there are "
-            "too many rows or files; rows may be"
-        )
-    remedy = "set a cursor field" if is_replaced else "set file_field to tell the rows of different files apart"
-    return f"{problem} collected again; to avoid duplicates, copy in full, upsert by a key, or {remedy}"
+        problem = f"{name} could not be compared as a whole with a replaced or removed file"
+    return as_note(f"{problem}, so rows may be collected again; {remedy}")
 
 
 def _append_to_columns(records: Sequence[Record], columns: collections.defaultdict[str, list[Any]]) -> None:

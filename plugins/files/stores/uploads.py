@@ -13,6 +13,7 @@ from typing import Literal
 
 import msgspec
 
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.platform.files import can_detect_writers, is_open_for_writing
 from collect_node.plugin import InvalidOption, Retryable
@@ -45,6 +46,7 @@ class UploadRules(msgspec.Struct, frozen=True, kw_only=True):
 
     `need`: "all" files must be complete, "any" one of them, or "none", because a later run reads the others.
     `follows`: the local text files that may be read while they grow.
+    `has_shrunk`: tells whether a file is smaller than it was for the result that the run replaces.
     """
 
     path: str
@@ -52,17 +54,18 @@ class UploadRules(msgspec.Struct, frozen=True, kw_only=True):
     has_lines: bool
     need: Literal["all", "any", "none"]
     follows: Literal["all", "closed", "none"]
+    has_shrunk: Callable[[StoredFile], bool] | None = None
 
 
 class CompleteFiles(FileLocation):
     """The files of another location, without those that are still being written. `stop` ends a wait."""
 
     def __init__(
-        self, location: FileLocation, rules: UploadRules, warn: Callable[[str], None], stop: threading.Event
+        self, location: FileLocation, rules: UploadRules, report: Callable[[NoticeText], None], stop: threading.Event
     ) -> None:
         self._location = location
         self._rules = rules
-        self._warn = warn
+        self._report = report
         self._stop = stop
         self._first_seen: dict[tuple[str, str], float] = {}
         self._writers: dict[str, bool | None] = {}
@@ -75,10 +78,10 @@ class CompleteFiles(FileLocation):
         """Wait for files that will soon be complete. Raises Retryable if the needed ones are not."""
         rules = self._rules
         listed, complete, waits = self._wait_for_uploads()
-        temporary = [file.name for file in listed if self._has_temp_name(file)]
+        temporary = [file for file in listed if self._has_temp_name(file)]
         lacks_files = (waits and rules.need == "all") or (not complete and rules.need != "none")
         if lacks_files:
-            name, (_, reason) = next(iter(waits.items()), None) or (temporary[0], (0, "it has a temporary name"))
+            name, (_, reason) = next(iter(waits.items()), None) or (temporary[0].name, (0, "it has a temporary name"))
             raise Retryable(
                 f"{name} seems to be still uploading: {reason}; {_describe_remedy(waits)}", code="uploading"
             )
@@ -86,7 +89,7 @@ class CompleteFiles(FileLocation):
         if rules.need != "any":
             self._report_skipped(waits, temporary)
         if rules.need == "all":
-            self._warn_of_stalled_uploads(complete)
+            self._note_recent_uploads(complete)
         return complete
 
     def _wait_for_uploads(self) -> tuple[list[StoredFile], list[StoredFile], dict[str, tuple[float, str]]]:
@@ -111,36 +114,40 @@ class CompleteFiles(FileLocation):
             if has_enough or left <= 0 or self._stop.wait(min(*pending, 1.0)):
                 return listed, complete, waits
 
-    def _warn_of_stalled_uploads(self, files: list[StoredFile]) -> None:
+    def _note_recent_uploads(self, files: list[StoredFile]) -> None:
         if recent := [file.name for file in files if self._may_be_stalled(file)]:
-            self._warn(
-                f"{_name_files(recent[0], len(recent))} less than {CUT_OFF_SECONDS / 60:g} minutes old; if an upload "
-                "has only paused, this run lacks the rest. Set the option min_age to the longest pause in seconds"
+            self._report(
+                as_note(
+                    f"{_name_files(recent[0], len(recent))} less than {CUT_OFF_SECONDS / 60:g} minutes old; if "
+                    "uploads can pause, set the option min_age to the longest pause in seconds"
+                )
             )
 
     def _may_be_stalled(self, file: StoredFile) -> bool:
         """Check whether a file that counts as complete may be a paused upload.
 
-        Only a text file is still valid when its end is missing. Only Linux is expected to tell about writers.
+        Only a text file is still valid when its end is missing.
         """
         if self._writers.get(file.name) is not None or self._rules.min_age is not None:
             return False
         is_text = self._rules.has_lines and not _is_packed(file.name)
         is_recent = bool(file.stamp) and time.time() - file.modified_at < CUT_OFF_SECONDS
-        is_unusual = file.is_remote or can_detect_writers()
-        return is_text and is_recent and is_unusual and detect_writer(file) is None
+        return is_text and is_recent and may_hide_upload(file)
 
-    def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[str]) -> None:
+    def _report_skipped(self, waits: dict[str, tuple[float, str]], temporary: list[StoredFile]) -> None:
+        """Name the files that are left out. The user must act only if they may never count as complete."""
         if waits:
-            name, (_, reason) = next(iter(waits.items()))
-            self._warn(
-                f"{_name_files(name, len(waits))} left for a later run, because {reason}; {_describe_remedy(waits)}"
-            )
+            open_files = [name for name in waits if self._writers.get(name)]
+            name = (open_files or list(waits))[0]
+            text = f"{_name_files(name, len(waits))} left for a later run, because {waits[name][1]}"
+            declare = as_warning if open_files else as_note
+            self._report(declare(f"{text}; {_describe_remedy(waits)}"))
         if temporary:
-            self._warn(
-                f"{_name_files(temporary[0], len(temporary))} not read, because of a temporary name; "
-                f"{_describe_remedy({})}"
-            )
+            abandoned = [file for file in temporary if time.time() - file.modified_at >= CUT_OFF_SECONDS]
+            name = (abandoned or temporary)[0].name
+            text = f"{_name_files(name, len(temporary))} not read, because of a temporary name"
+            declare = as_warning if abandoned else as_note
+            self._report(declare(f"{text}; {_describe_remedy({})}"))
 
     def _has_temp_name(self, file: StoredFile) -> bool:
         """Check whether the name marks an upload. A path that names such files, such as `*.part`, means them."""
@@ -173,6 +180,10 @@ class CompleteFiles(FileLocation):
         reason = "it has just changed"
         if rules.min_age is None and has_writer is None and rest <= rested < CUT_OFF_SECONDS:
             rest, reason = _judge_end(file, is_text=is_text, is_read_once=rules.need == "all" and file.is_remote)
+            # An upload that has paused at the end of a line looks complete. Only the earlier size speaks against that.
+            if rules.has_shrunk and rules.has_shrunk(file) and self._may_be_stalled(file):
+                rest = CUT_OFF_SECONDS
+                reason = f"it is smaller than in the last run, and has changed in the last {rest / 60:g} minutes"
         if file.is_remote and rest <= rested < MAX_CLOCK_ERROR:  # the clock of the server may be behind
             return WATCH_SECONDS - watched, "it has just changed"
         return rest - rested, reason
@@ -232,6 +243,11 @@ def _is_cut_line(lines: list[bytes]) -> bool:
     if last.startswith(b"{"):
         return not last.rstrip().endswith(b"}")
     return any(last.count(sign) < min((line.count(sign) for line in others), default=0) for sign in b',;\t|"')
+
+
+def may_hide_upload(file: StoredFile) -> bool:
+    """Check whether a file is on a server or a share that does not tell about writers. Only Linux is expected to."""
+    return bool(file.stamp) and (file.is_remote or can_detect_writers()) and detect_writer(file) is None
 
 
 def detect_writer(file: StoredFile) -> bool | None:

@@ -17,6 +17,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node._data.ordering import MaxValue
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.outcomes import Doubt, NoticeRules
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.csv import CsvSink, CsvSource
@@ -36,6 +38,8 @@ class FileTask:
     def __init__(self, folder: Path, kind: Any = CsvSource, **options: Any) -> None:
         self.warnings: list[str] = []
         context = make_context(kind.Options(**options), roots=FolderRoots(folder))
+        self.notes: list[str] = []
+        context = replace_internal(context, note=self.notes.append)
         self._context = msgspec.structs.replace(context, warn=self.warnings.append)
         self._kind = kind
         self._notes: dict[str, Any] = {}
@@ -49,6 +53,17 @@ class FileTask:
         return await self._collect_ids(
             make_request(mode="incremental", since=since, source_state=self._notes, **request)
         )
+
+    async def run_despite_doubt(self, evidence: str, field: str = "", **request: Any) -> list[str]:
+        """The run stops until its doubt is dismissed."""
+        for _ in range(2):
+            with pytest.raises(Doubt, match=evidence):
+                await self.run(field, **request)
+        strict = self._context
+        self._context = replace_internal(strict, notice_rules=NoticeRules(["repeated-file"]))
+        ids = await self.run(field, **request)
+        self._context = strict
+        return ids
 
     async def run_range(self, wanted: Range, missing: bool = False) -> list[str]:
         gaps = [(wanted.from_, wanted.to)] if missing else []
@@ -160,7 +175,7 @@ async def test_without_a_field_a_replaced_file_is_read_again(tmp_path: Path) -> 
     write_file(tmp_path / "a.csv", "id\n1\n2\n")
     assert await task.run() == ["1", "2"]
     write_file(tmp_path / "a.csv", "id\n0\n1\n2\n")
-    assert await task.run() == ["0", "1", "2"]
+    assert await task.run_despite_doubt("has rows that equal") == ["0", "1", "2"]
 
 
 def export_rows(path: Path, ids: str) -> list[str]:
@@ -174,15 +189,16 @@ def export_rows(path: Path, ids: str) -> list[str]:
     ("kind", "name"),
     [(CsvSource, "a.csv"), (CsvSource, "a.csv.gz"), (JsonlSource, "a.jsonl"), (ParquetSource, "a.parquet")],
 )
-async def test_a_rewritten_file_warns_only_if_it_repeats_rows(tmp_path: Path, kind: Any, name: str) -> None:
+async def test_a_rewritten_file_stops_only_if_it_repeats_rows(tmp_path: Path, kind: Any, name: str) -> None:
     task = FileTask(tmp_path, kind, path=name, min_age=0)
     only_new_rows = ["0, 100", "100, 101", "101, 400"]
     newest_first, without_the_oldest, growing = "700, 100, -1", "200, 800", "199, 900"
     for ids in [*only_new_rows, newest_first, without_the_oldest, growing]:
         exported = export_rows(tmp_path / name, ids)
-        assert await task.run() == exported
-        if ids not in only_new_rows:
-            assert task.warnings.pop().startswith(f"{name} has rows that equal those of a replaced or removed file")
+        if ids in only_new_rows:
+            assert await task.run() == exported
+        else:
+            assert await task.run_despite_doubt(f"^{name} has rows that equal those of a replaced or") == exported
         assert await task.run() == []
         assert not task.warnings
 
@@ -213,7 +229,7 @@ def write_export(path: Path, ids: Iterable[int]) -> None:
 @pytest.mark.parametrize(
     ("kind", "suffix"), [(CsvSource, "csv"), (CsvSource, "csv.gz"), (JsonlSource, "jsonl"), (ParquetSource, "parquet")]
 )
-async def test_no_row_is_collected_twice_without_a_warning(
+async def test_no_row_is_collected_twice_without_a_word(
     tmp_path: Path, kind: Any, suffix: str, keeps_name: bool, seed: int
 ) -> None:
     """Each export has some of the rows of the one before, and new ones. An empty one may come between them."""
@@ -233,17 +249,24 @@ async def test_no_row_is_collected_twice_without_a_warning(
             if not keeps_name:
                 file = tmp_path / f"export-{day:02d}{step}.{suffix}"
             write_export(file, export)
-            task.warnings.clear()
-            collected = await task.run()
+            task.notes.clear()
+            try:
+                collected = await task.run()
+            except Doubt:
+                assert kept
+                collected = await task.run_despite_doubt("has rows that equal")
         repeats = not sink.isdisjoint(collected)
         sink.update(collected)
         assert sink >= set(map(str, rows))
         if repeats:
-            assert task.warnings
+            assert task.notes
         elif max(len(old), len(rows)) <= 400:
-            assert not task.warnings
+            assert not task.notes
         else:
-            assert all("may be collected again" in warning for warning in task.warnings)
+            assert all("may be collected again" in note for note in task.notes)
+        if repeats and len(kept) > 1 and max(len(old), len(rows)) <= 400:
+            assert task.notes[0].startswith("dismissed as repeated-file")
+        assert not task.warnings
         old = rows
 
 
@@ -253,8 +276,20 @@ async def test_the_sample_covers_the_rows_that_were_appended(tmp_path: Path, fir
     file, task = tmp_path / "a.jsonl", FileTask(tmp_path, JsonlSource, path="a.jsonl", min_age=0)
     for ids in (range(3000), range(5000), range(6000, first_id - 1, -1)):
         write_export(file, ids)
-        await task.run()
-    assert len(task.warnings) == (first_id < 5000)
+        await (task.run_despite_doubt("has rows that equal") if ids[-1] == 4900 else task.run())
+    assert len(task.notes) == (first_id < 5000)
+    assert not task.warnings
+
+
+@pytest.mark.usefixtures("small_limit")
+@pytest.mark.parametrize("ids", [range(3100), range(-200, 3000), range(3000, 6000)])
+async def test_a_large_export_is_compared_by_its_beginning(tmp_path: Path, ids: range) -> None:
+    task = FileTask(tmp_path, path="a.csv", min_age=0)
+    write_export(tmp_path / "a.csv", range(1, 3000))
+    await task.run()
+    write_export(tmp_path / "a.csv", ids)
+    assert len(await (task.run_despite_doubt("has rows that equal") if 1 in ids else task.run())) == len(ids)
+    assert not task.warnings
 
 
 async def test_a_parquet_file_that_is_replaced_by_one_of_the_same_size_is_read(tmp_path: Path) -> None:
@@ -310,14 +345,29 @@ async def test_a_file_that_is_too_large_for_a_checksum_is_reported_when_it_chang
     """If it keeps growing, it is reported once. If it keeps its size, each write is suspicious."""
     monkeypatch.setattr("plugins.files.reading.edits.MAX_CHECKED_BYTES", 10_000)
     file, task = tmp_path / "a.csv", FileTask(tmp_path, path="a.csv", min_age=0)
-    steps = [(5000, 5000, 0), (5001, 1, 1), (5002, 1, 0), (5002, 0, 1)]
-    for version, (rows, new_rows, warnings) in enumerate(steps):
+    steps = [(5000, 5000, 0, 0), (5001, 1, 1, 0), (5002, 1, 0, 0), (5002, 0, 0, 1)]
+    for version, (rows, new_rows, notes, warnings) in enumerate(steps):
         write_version(file, [*range(rows)], version)
         assert len(await task.run()) == new_rows
         assert await task.run() == []
-        assert len(task.warnings) == warnings
-        assert all(warning.startswith("a.csv: written to again") for warning in task.warnings)
+        assert (len(task.notes), len(task.warnings)) == (notes, warnings)
+        assert all(text.startswith("a.csv: written to again") for text in task.notes + task.warnings)
+        task.notes.clear()
         task.warnings.clear()
+
+
+@pytest.mark.parametrize(("field", "appended"), [("", []), ("", [9000]), ("id", [])])
+async def test_an_upsert_reads_a_changed_file_again_if_it_is_too_large_for_a_checksum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, field: str, appended: list[int]
+) -> None:
+    monkeypatch.setattr("plugins.files.reading.edits.MAX_CHECKED_BYTES", 10_000)
+    file, task = tmp_path / "a.csv", FileTask(tmp_path, path="a.csv", min_age=0)
+    write_version(file, [*range(5000)], 0)
+    await task.run(field, all_sinks_upsert=True)
+    write_version(file, [*range(2500), 7777, *range(2501, 5000), *appended], 1)
+    assert {"7777", *map(str, appended)} <= set(await task.run(field, all_sinks_upsert=True))
+    assert await task.run(field, all_sinks_upsert=True) == []
+    assert not task.warnings
 
 
 @pytest.mark.parametrize("is_edited", [False, True])
@@ -329,7 +379,10 @@ async def test_a_rotated_and_compressed_log_is_compared_as_a_whole(tmp_path: Pat
     log.unlink()
     text = text.replace("2500", "9999") if is_edited else text
     (tmp_path / "app.log.1.gz").write_bytes(gzip.compress(f"{text}last\n".encode()))
-    assert await task.run() == ([*text.split(), "last"] if is_edited else ["last"])
+    if is_edited:
+        assert await task.run_despite_doubt("has rows that equal") == [*text.split(), "last"]
+    else:
+        assert await task.run() == ["last"]
     assert await task.run() == []
 
 
@@ -341,7 +394,7 @@ async def test_a_replaced_file_without_a_sample_is_reported(tmp_path: Path) -> N
     await task.run()
     write_export(tmp_path / "01.csv", [100, 1])
     assert await task.run() == ["100", "1"]
-    assert "may be collected again" in task.warnings.pop()
+    assert "may be collected again" in task.notes.pop()
 
 
 @pytest.mark.usefixtures("small_limit")
@@ -372,7 +425,7 @@ async def test_large_logs_are_rotated_and_expire_without_a_warning(tmp_path: Pat
 
 
 @pytest.mark.parametrize("remedy", [{"field": "id"}, {"all_sinks_upsert": True}])
-async def test_a_cursor_or_an_upsert_ends_the_warning(tmp_path: Path, remedy: dict[str, Any]) -> None:
+async def test_a_cursor_or_an_upsert_ends_the_doubt(tmp_path: Path, remedy: dict[str, Any]) -> None:
     task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
     for ids in ("3", "4"):
         export_rows(tmp_path / "a.parquet", ids)
@@ -380,17 +433,19 @@ async def test_a_cursor_or_an_upsert_ends_the_warning(tmp_path: Path, remedy: di
     assert not task.warnings
 
 
-async def test_an_upsert_beside_a_sink_that_appends_does_not_end_the_warning(tmp_path: Path) -> None:
+async def test_an_upsert_beside_a_sink_that_appends_does_not_end_the_doubt(tmp_path: Path) -> None:
     task = FileTask(tmp_path, ParquetSource, path="a.parquet", min_age=0)
-    for ids in ("3", "4"):
-        export_rows(tmp_path / "a.parquet", ids)
-        assert await task.run(needs_order=True)
-    assert len(task.warnings) == 1
+    export_rows(tmp_path / "a.parquet", "3")
+    assert await task.run(needs_order=True)
+    export_rows(tmp_path / "a.parquet", "4")
+    assert await task.run_despite_doubt("has rows that equal", needs_order=True)
 
 
-@pytest.mark.parametrize(("removed", "file_field", "warnings"), [(True, "", 1), (True, "file", 0), (False, "", 0)])
-async def test_an_export_under_a_new_name_warns_if_only_the_copy_has_rows_twice(
-    tmp_path: Path, removed: bool, file_field: str, warnings: int
+@pytest.mark.parametrize(
+    ("removed", "file_field", "stops"), [(True, "", True), (True, "file", False), (False, "", False)]
+)
+async def test_an_export_under_a_new_name_stops_if_only_the_copy_would_have_rows_twice(
+    tmp_path: Path, removed: bool, file_field: str, stops: bool
 ) -> None:
     task = FileTask(tmp_path, path="*.csv", file_field=file_field)
     write_file(tmp_path / "monday.csv", "id\n1\n2\n")
@@ -398,8 +453,8 @@ async def test_an_export_under_a_new_name_warns_if_only_the_copy_has_rows_twice(
     if removed:
         (tmp_path / "monday.csv").unlink()
     write_file(tmp_path / "tuesday.csv", "id\n1\n2\n3\n")
-    assert await task.run("id") == ["1", "2", "3"]
-    assert len(task.warnings) == warnings
+    assert await (task.run_despite_doubt("set file_field", "id") if stops else task.run("id")) == ["1", "2", "3"]
+    assert not task.warnings
 
 
 async def test_a_log_whose_lines_recur_is_rotated_without_a_warning(tmp_path: Path) -> None:
@@ -488,11 +543,12 @@ async def test_a_compacted_folder_does_not_repeat_rows_silently(tmp_path: Path, 
     assert await reader.run(field) == ["1", "2"]
     assert await reader.run(field) == []
     await writer.run(3, [3])
-    with pytest.raises(Permanent, match="compact = true has merged its files"):
-        await reader.run(field)
+    for has_upsert in (False, True):
+        with pytest.raises(Permanent, match="compact = true has merged its files"):
+            await reader.run(field, needs_order=has_upsert)
     assert not reader.warnings
     assert await reader.run(field, needs_order=True, all_sinks_upsert=True) == ["1", "2", "3"]
-    assert "are collected again" in reader.warnings.pop()
+    assert "are collected again" in reader.notes.pop()
     writer.options["compact"] = False
     await writer.run(4, [4])
     assert await reader.run(field) == ["4"]
@@ -522,13 +578,21 @@ async def test_a_replaced_result_does_not_repeat_rows_silently(
     assert await reader.run(field) == ["9"] * path.startswith("lake")
     assert not reader.warnings
     await writer.run(3, [1, 2, 3], replaces=True)
-    assert sorted(await reader.run(field)) == ["1", "2", "3"]
-    assert reader.warnings.pop().startswith(f"{folder}/_manifest.json: files that were collected have been replaced")
+    evidence = f"^{folder}/_manifest.json: files that were collected have been replaced"
+    assert sorted(await reader.run_despite_doubt(evidence, field)) == ["1", "2", "3"]
     await writer.run(4, [4])
     assert await reader.run(field) == ["4"]
     await writer.run(5, [4], replaces=True)
     assert await reader.run(field, needs_order=True, all_sinks_upsert=True) == ["4"]
     assert not reader.warnings
+
+
+async def test_a_result_that_is_replaced_by_only_new_rows_is_collected(tmp_path: Path) -> None:
+    writer, reader = Task(tmp_path), FileTask(tmp_path, JsonlSource, path="out/_manifest.json")
+    for number in (1, 2, 3):
+        await writer.run(number, [number], replaces=True)
+        assert await reader.run() == [str(number)]
+    assert reader.warnings == reader.notes == []
 
 
 @pytest.mark.parametrize("manifest", ["missing", "damaged", "old", "new"])
@@ -552,11 +616,9 @@ async def test_a_result_that_is_replaced_without_a_manifest_or_during_the_run_is
             shutil.copy(old_file, writer.path)
     if manifest == "old":
         shutil.copy(tmp_path / "old" / file.name, file)
-    assert await reader.run() == ["1", "2", "3"]
-    if manifest == "old":
+        assert await reader.run() == ["1", "2", "3"]
         file.write_bytes(published)
-        assert await reader.run() == []
-    assert "are collected again" in reader.warnings.pop()
+    assert await reader.run_despite_doubt("to avoid duplicates") == ([] if manifest == "old" else ["1", "2", "3"])
     assert await reader.run() == []
     assert not reader.warnings
 
@@ -568,8 +630,11 @@ async def test_a_file_that_an_erasure_has_rewritten_does_not_repeat_rows_silentl
     await writer.run(2, [3])
     assert await reader.run(field) == ["1", "2", "3"]
     await writer.erase(1)
-    assert await reader.run(field) == ([] if field else ["2"])
-    assert len(reader.warnings) == (0 if field else 1)
+    if field:
+        assert await reader.run(field) == []
+    else:
+        assert await reader.run_despite_doubt("have been replaced") == ["2"]
+    assert not reader.warnings
 
 
 @pytest.mark.parametrize("has_manifest", [True, False])

@@ -12,10 +12,13 @@ from urllib.parse import urlencode
 import pytest
 from msgspec.structs import replace
 
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.outcomes import Doubt
 from collect_node.plugin import Checkpoint, CollectContext, Permanent, Retryable
 from collect_node.plugin.testing import FolderRoots, make_context
 from collect_node.schema.connections import SshTunnel
 from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.text import LinesSource
 from plugins.files.stores import uploads
 from plugins.files.stores.clouds import Azure
 from tests.plugins.buckets import Container, SftpFolder
@@ -43,10 +46,13 @@ class Inbox:
 
     def __init__(self, root: Path, **options: Any) -> None:
         self.root, self.options, self.warnings, self.state = root, options, list[str](), dict[str, Any]()
+        self.notes = list[str]()
+        self.kind: Any = CsvSource
 
     async def run(self, mode: str = "incremental", after_plan: Any = bool) -> list[Any]:
-        source, request = CsvSource(), make_request(mode=mode, source_state=self.state)
-        context = make_context(CsvSource.Options(**self.options), roots=FolderRoots(self.root))
+        source, request = self.kind(), make_request(mode=mode, source_state=self.state, replaces_rows=mode == "full")
+        context = make_context(self.kind.Options(**self.options), roots=FolderRoots(self.root))
+        context = replace_internal(context, note=self.notes.append)
         await source.initialize(replace(context, warn=self.warnings.append))
         try:
             plans = await source.plan(request)
@@ -55,7 +61,7 @@ class Inbox:
             records = [row for shard in contexts async for batch in source.collect(shard) for row in batch.records]
         finally:
             await source.shutdown()
-        self.state |= source.source_state if mode != "full" else {}
+        self.state |= source.source_state
         return records
 
 
@@ -71,7 +77,7 @@ async def test_a_local_file_is_read_when_its_writer_has_closed_it(tmp_path: Path
         file.write(data[1000:])
     assert await inbox.run() == ROWS
     assert f"{name} is left for a later run" in inbox.warnings[0]
-    assert "b.csv.part is not read, because of a temporary name" in inbox.warnings[1]
+    assert "b.csv.part is not read, because of a temporary name" in inbox.notes[0]
     assert await Inbox(tmp_path, path="*.part").run("full") == ROWS
 
 
@@ -81,7 +87,7 @@ async def test_a_stalled_upload_is_not_read(server: SftpFolder, tmp_path: Path, 
     (tmp_path / "a.csv").write_bytes(CSV[:size])
     os.utime(tmp_path / "a.csv", (time.time() - 120,) * 2)
     assert await inbox.run() == []
-    assert "it looks cut off" in inbox.warnings[0]
+    assert "it looks cut off" in inbox.notes[0]
     with pytest.raises(Retryable, match=r"still uploading.*min_age = 0"):
         await inbox.run("full")
     server.put("a.csv", CSV)
@@ -108,18 +114,59 @@ async def test_a_slow_listing_leaves_time_to_watch_a_file(
 async def test_a_full_run_reports_an_upload_that_may_have_stalled_at_a_line_end(
     server: SftpFolder, tmp_path: Path
 ) -> None:
-    async def list_warnings(size: int, age: float, **options: Any) -> list[str]:
+    async def list_notes(size: int, age: float, **options: Any) -> list[str]:
         inbox = Inbox(tmp_path, path=f"{server.base}/a.csv", **server.options, **options)
         (tmp_path / "a.csv").write_bytes(b"a,b\n" + b"1,2\n" * (size // 4 - 1))
         os.utime(tmp_path / "a.csv", (time.time() - age,) * 2)
         assert len(await inbox.run("full")) == size // 4 - 1
-        return inbox.warnings
+        assert not inbox.warnings
+        return inbox.notes
 
-    assert "a.csv is less than 10 minutes old" in (await list_warnings(40, 60))[0]
-    assert await list_warnings(40, 60, min_age=30) == await list_warnings(40, 700) == []
+    assert "a.csv is less than 10 minutes old" in (await list_notes(40, 60))[0]
+    assert await list_notes(40, 60, min_age=30) == await list_notes(40, 700) == []
     for size in (32_768, 261_120):
         with pytest.raises(Retryable, match="it looks cut off"):
-            await list_warnings(size, 60)
+            await list_notes(size, 60)
+
+
+async def test_a_full_run_waits_for_a_recent_upload_that_would_shrink_the_copy(
+    server: SftpFolder, tmp_path: Path
+) -> None:
+    inbox = Inbox(tmp_path, path=f"{server.base}/a.csv", **server.options)
+
+    async def copy_upload(rows: int, age: float) -> None:
+        (tmp_path / "a.csv").write_bytes(b"a,b\n" + b"1,2\n" * rows)
+        os.utime(tmp_path / "a.csv", (time.time() - age,) * 2)
+        assert len(await inbox.run("full")) == rows
+
+    await copy_upload(20, 60)
+    with pytest.raises(Retryable, match="it is smaller than in the last run"):
+        await copy_upload(10, 60)
+    await copy_upload(30, 60)
+    await copy_upload(10, 700)
+    assert not inbox.warnings
+
+
+@pytest.mark.parametrize(("start", "rest"), [(b"1,Ulm\n", b"2,Bonn\n"), (b"1,Ulm", b"\n2,Bonn\n"), (b"1,U", b"lm\n")])
+async def test_a_full_run_stops_if_its_last_line_grows(tmp_path: Path, start: bytes, rest: bytes) -> None:
+    file, inbox = tmp_path / "a.csv", Inbox(tmp_path, path="a.csv")
+    file.write_bytes(b"id,town\n" + start)
+    run = inbox.run("full", lambda: file.write_bytes(b"id,town\n" + start + rest))
+    if start == b"1,U":
+        with pytest.raises(Doubt, match=r"its last line was read before it was complete.*partial-file"):
+            await run
+    else:
+        assert await run == [{"id": "1", "town": "Ulm"}]
+    assert not inbox.warnings
+
+
+async def test_a_full_run_leaves_out_the_line_that_a_logger_is_writing(tmp_path: Path) -> None:
+    inbox = Inbox(tmp_path, path="app.log", field="line")
+    inbox.kind = LinesSource
+    with (tmp_path / "app.log").open("wb", buffering=0) as log:
+        log.write(b"started\nsto")
+        assert await inbox.run("full", lambda: log.write(b"pped\n")) == [{"line": "started"}]
+    assert not inbox.warnings
 
 
 async def test_a_file_that_grows_after_the_plan_is_noticed(server: SftpFolder, tmp_path: Path) -> None:
@@ -210,5 +257,5 @@ async def test_an_upload_that_continues_after_it_was_read_is_whole_or_reported(
         records += await inbox.run()
     expected = list(csv.DictReader(data.decode().splitlines()))
     assert [record for record in records if record in expected] == expected
-    assert records == expected or "before it was complete" in inbox.warnings[0]
+    assert [text.notice.effect for text in inbox.warnings] == ([] if records == expected else ["gap"])
     assert len(records) <= len(expected) + (size > data.index(b"\n"))

@@ -86,13 +86,12 @@ def test_a_task_file_signs_in_and_finds_an_empty_inbox(remote: Place, monkeypatc
 
 
 @pytest.mark.parametrize("remote", ["sshd"], indirect=True)
-def test_the_warnings_about_uploads_reach_the_user(remote: SftpFolder, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_an_abandoned_upload_gives_a_warning(remote: SftpFolder, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in describe_login(remote).items():
         monkeypatch.setenv(name, value)
-    for name in ("a.csv", "b.csv.part"):
+    for name, age in (("a.csv", 20), ("b.csv.part", 700)):
         (remote.folder / name).write_text("id\n1\n")
-        os.utime(remote.folder / name, (time.time() - 20,) * 2)
+        os.utime(remote.folder / name, (time.time() - age,) * 2)
     for sink in ("a.db", "a.parquet"):
-        warnings = " ".join(read_result(f"{remote.base}/*", sink, "--source-format", "csv").warnings)
-        assert "a.csv is less than 10 minutes old" in warnings
-        assert "b.csv.part is not read" in warnings
+        [warning] = read_result(f"{remote.base}/*", sink, "--source-format", "csv").warnings
+        assert "b.csv.part is not read" in warning
