@@ -16,6 +16,7 @@ from collect_node._plugin.capabilities import Capability
 from collect_node._plugin.changes import Alteration
 from collect_node._plugin.copies import CopyContext
 from collect_node._plugin.data import SinkContent
+from collect_node._plugin.notices import NoticeText
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -338,11 +339,11 @@ class ReadsOffsets(Capability):
     The offsets are the `source_state`, so every stream is incremental, and sinks append unless they have a key. The
     source must also set `tracks_changes`. `collect copy --follow` repeats runs.
 
-    `gaps`: `plan` may set it to a sentence for each loss that it has found, such as records that expired unread. Every
-    later run warns of them until the user dismisses them. They must not contain values of records.
+    `gaps`: `plan` may set it to a gap for each loss that it has found, such as records that expired unread. That run is
+    partial, and later runs warn until the user dismisses them. They must not contain values of records.
     """
 
-    gaps: Sequence[str] = ()
+    gaps: Sequence[NoticeText] = ()
 
     @abstractmethod
     async def measure_backlog(self, stream: str, source_state: Mapping[str, Any]) -> int:

@@ -30,8 +30,9 @@ from collect_node._plugin.changes import (
     ChangeStep,
 )
 from collect_node._plugin.copies import RowSelection
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note, as_warning
 from collect_node._plugin.options import Idle, InvalidOption, about
+from collect_node._plugin.outcomes import LOST_MESSAGES
 from collect_node._plugin.remedies import Remedy
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Rejected, Schema, Stream
 from plugins.changes.batches import build_record_schema
@@ -251,9 +252,11 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
             if has_copy and not self._position.tables[table].refreshes:
                 problem += ", so a new load would lose the rows that have not changed since"
                 raise Permanent(problem, code="expired", remedy=self._gap_remedy)
-            await self.context.alert(
-                f"{problem}, so the copy lacks the rows that have not changed since; {_NEW_SNAPSHOT}"
-            )
+            if self._changes.mirrors or has_copy:
+                problem += ", so the copy lacks the rows that have not changed since"
+                self.context.report(LOST_MESSAGES.attach(problem, _NEW_SNAPSHOT))
+            else:
+                self.context.report(as_note(f"{problem}, so the history begins with the oldest that remain"))
         return ["topic"]
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import LOST_MESSAGES
 from collect_node.plugin import ShardPlan
 
 MIN_SHARD_OFFSETS = 500_000
@@ -34,11 +36,11 @@ class TopicOffsets(msgspec.Struct, frozen=True):
 
 
 class TopicRange(NamedTuple):
-    """What a run reads of a topic. `gaps`: a sentence for each reason why the copy may lack records."""
+    """What a run reads of a topic. `gaps`: a notice for each reason why the copy may lack records."""
 
     start: TopicOffsets
     end: TopicOffsets
-    gaps: list[str]
+    gaps: list[NoticeText]
 
     def count_offsets(self) -> dict[int, int]:
         """Count the offsets to read, by partition."""
@@ -58,7 +60,7 @@ def choose_range(stored: TopicOffsets | None, first: TopicOffsets, end: TopicOff
             f"the topic {end.topic} was created anew (its id is now {end.id or 'unknown'}): messages that were unread "
             "in the old one are missing, and all messages of the new one are added to the copy"
         )
-        return TopicRange(first, end, [gap])
+        return TopicRange(first, end, [LOST_MESSAGES.attach(gap)])
 
     start = {}
     expired = {}
@@ -74,18 +76,19 @@ def choose_range(stored: TopicOffsets | None, first: TopicOffsets, end: TopicOff
     return TopicRange(TopicOffsets(end.topic, end.id, start), end, gaps)
 
 
-def explain_expiry(topic: str, expired: dict[int, range]) -> str:
+def explain_expiry(topic: str, expired: dict[int, range]) -> NoticeText:
     """Describe the messages that have expired unread. `expired`: the offsets that each partition has lost."""
     partition, offsets = next(iter(expired.items()))
     others = ", and others" if len(expired) > 1 else ""
-    return (
+    return LOST_MESSAGES.attach(
         f"up to {sum(map(len, expired.values())):,} messages of {topic} expired before they were read (offsets "
-        f"{offsets[0]} to {offsets[-1]} of partition {partition}{others}); raise its retention, or read it more often"
+        f"{offsets[0]} to {offsets[-1]} of partition {partition}{others})",
+        "raise its retention, or read it more often",
     )
 
 
-def explain_truncation(topic: str, partition: int, end: int) -> str:
-    return (
+def explain_truncation(topic: str, partition: int, end: int) -> NoticeText:
+    return LOST_MESSAGES.attach(
         f"partition {partition} of {topic} went back to offset {end}, as after a restore or an unclean leader "
         "election: the copy may have messages that the topic has lost, and lack some that were written since"
     )

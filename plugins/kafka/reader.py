@@ -7,10 +7,12 @@ arrives. So a partition is also finished by a later message, or by the event tha
 import collections
 import heapq
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from collect_node._plugin.notices import as_warning
-from collect_node.plugin import PluginContext, Retryable
+from collect_node._plugin.notices import NoticeText, as_note
+from collect_node._plugin.outcomes import LOST_MESSAGES
+from collect_node.plugin import Retryable
 from plugins.kafka.connection import RESPONSE_TIMEOUT, KafkaConnection
 from plugins.kafka.offsets import TopicOffsets, explain_expiry, explain_truncation
 
@@ -34,13 +36,23 @@ class OffsetReader:
     """Gives the messages of a range in batches. `offsets`: the next offset of each partition after the last batch.
 
     `by_time`: merge the partitions by the timestamps of their messages. Each keeps its own order in any case.
+    `report`: gets a gap for messages that the topic has lost since the plan.
+    `is_incremental`: the copy is to have every message. A full copy is right without those that have expired.
     """
 
     def __init__(
-        self, kafka: KafkaConnection, context: PluginContext, start: TopicOffsets, end: TopicOffsets, *, by_time: bool
+        self,
+        kafka: KafkaConnection,
+        start: TopicOffsets,
+        end: TopicOffsets,
+        *,
+        report: Callable[[NoticeText], None] = lambda _: None,
+        by_time: bool = False,
+        is_incremental: bool = False,
     ) -> None:
         self._kafka = kafka
-        self._context = context
+        self._report = report
+        self._is_incremental = is_incremental
         self._end = end
         self.offsets = dict(start.offsets)
         self._received = dict(start.offsets)
@@ -157,7 +169,7 @@ class OffsetReader:
     async def _handle_error(self, error: "KafkaError") -> None:
         if error.name() == "_AUTO_OFFSET_RESET":
             if not await self._skip_lost_offsets() and "truncation" in error.str():  # it has grown again since
-                await self._report_gap(f"a partition of {self._end.topic} went back: {error.str()}")
+                self._report(LOST_MESSAGES.attach(f"a partition of {self._end.topic} went back: {error.str()}"))
             await self._assign_partitions()
         elif error.name() in UNKNOWN_PARTITION_ERRORS:  # a broker may not know a new partition yet
             if await self._has_same_topic():
@@ -191,7 +203,7 @@ class OffsetReader:
         for partition, first, end in zip(partitions, firsts, ends, strict=True):
             planned_end = self._end.offsets[partition]
             if end < planned_end:
-                await self._report_gap(explain_truncation(topic, partition, end))
+                self._report(explain_truncation(topic, partition, end))
             if end < planned_end and end <= self._received[partition]:  # nothing is left to read
                 self._advance_partition(partition, planned_end)
             elif first > self._received[partition]:
@@ -199,7 +211,8 @@ class OffsetReader:
                 self._advance_partition(partition, first)
 
         if expired:
-            await self._report_gap(explain_expiry(topic, expired))
+            gap = explain_expiry(topic, expired)
+            self._report(gap if self._is_incremental else as_note(gap.problem))
         return before != self._received
 
     async def _has_same_topic(self) -> bool:
@@ -211,16 +224,13 @@ class OffsetReader:
         if not (topic.id and self._end.id) or topic.id == self._end.id:
             return True
         if not self.is_done:
-            await self._report_gap(f"the topic {topic.name} was created anew during this run, which lacks its messages")
+            problem = f"the topic {topic.name} was created anew during this run, which lacks its messages"
+            self._report(LOST_MESSAGES.attach(problem))
         self._open.clear()
         self._waiting.clear()
         self._received = dict(self._end.offsets)
         self.offsets = dict(self._end.offsets)
         return False
-
-    async def _report_gap(self, text: str) -> None:
-        self._context.report(as_warning(text))
-        await self._context.alert(text, critical=True)
 
     def _is_merge_blocked(self) -> bool:
         """Check whether the next message of some partition is still to be received. It may be the oldest."""

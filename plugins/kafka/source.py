@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note, as_warning
 from collect_node._plugin.options import InvalidOption, about
 from collect_node._plugin.system import CHANGE_EVENTS_CODE
 from collect_node.plugin import (
@@ -134,7 +134,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
             await self._detect_changes(self.options.topic, values)
 
     async def _detect_changes(self, topic: str, values: Sequence[bytes]) -> None:
-        """Raise Permanent if a value is a change event. One of several topics only gets a warning."""
+        """Raise Permanent if a value is a change event. One of several topics only gets a note."""
         for value in values[:DETECTION_MESSAGES]:
             if await self._events.is_event(value):
                 problem = f"the topic {topic} has change events of Debezium"
@@ -145,7 +145,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
                         remedy='to mirror their table, set plugin = "kafka-changes" in place of detect_changes',
                     )
                 self.context.report(
-                    as_warning(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
+                    as_note(f"{problem}, which are copied as messages; to mirror their table, copy it alone")
                 )
 
     async def list_streams(self) -> list[str]:
@@ -227,7 +227,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         async with contextlib.AsyncExitStack() as stack:
             kafka = KafkaConnection(self.context)
             stack.push_async_callback(kafka.close)
-            reader = OffsetReader(kafka, self.context, topic.start, replace(topic.end, offsets=ends), by_time=False)
+            reader = OffsetReader(kafka, topic.start, replace(topic.end, offsets=ends))  # the shards report any loss
             messages: list[Message] = []
             while not reader.is_done and sum(map(len, messages)) < SAMPLE_BYTES:
                 messages += await reader.read_messages(share * len(ends), SAMPLE_BYTES)
@@ -238,9 +238,17 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
         position = context.resume
         start = TopicOffsets.from_json(position or context.shard.start)
         end = TopicOffsets.from_json(context.shard.end)
-        if request.mode == "incremental" and not context.is_preview:
+        is_incremental = request.mode == "incremental" and not context.is_preview
+        if is_incremental:
             self._group = self.options.group or f"collect-{request.task}"
-        reader = OffsetReader(self._kafka, self.context, start, end, by_time=request.needs_order)
+        reader = OffsetReader(
+            self._kafka,
+            start,
+            end,
+            report=self.context.report,
+            by_time=request.needs_order,
+            is_incremental=is_incremental,
+        )
         decoder = MessageDecoder(
             self.options.format, request.schema, accepts_columns=context.accepts_columns, registry=self._registry
         )

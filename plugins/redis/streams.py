@@ -13,7 +13,9 @@ import msgspec
 
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import Idle, about
+from collect_node._plugin.outcomes import LOST_MESSAGES
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, Schema, Stream
+from collect_node.plurals import format_count
 from plugins.redis.connection import (
     CancellationWatch,
     Client,
@@ -90,16 +92,23 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
 
             # An empty batch stores where a first run begins, or reports the entries that were removed since the last.
             if checkpoint is None or removed > current.number:
-                lost = [Dropped(REMOVED, removed - current.number, expected=True)]
+                lost = self._report_removed(removed - current.number, current) if checkpoint else []
                 current = current._replace(number=max(removed, current.number))
-                yield Batch(options.stream, [], position, list(current), dropped=lost if checkpoint else [])
+                yield Batch(options.stream, [], position, list(current), dropped=lost)
                 position = list(current)
 
             last_entry_at = clock()
             max_records = context.batch_records
+            # A first run begins with the oldest entry that it finds, also if a writer has just trimmed the stream.
+            is_at_oldest = checkpoint is None and options.initial_snapshot
             while clock() - last_entry_at < to_idle_seconds(options.idle_timeout):
-                records, current, missed = await self._read_entries(redis, current, max_records)
-                if not (records or missed):
+                before = current
+                records, current = await self._read_entries(redis, before, max_records)
+                missed = (
+                    [] if is_at_oldest else self._report_removed(current.number - before.number - len(records), before)
+                )
+                is_at_oldest = False
+                if not (records or missed or current.id != before.id):
                     cancellation.raise_if_cancelled()
                     continue
                 size = len(msgspec.json.encode(records))
@@ -108,27 +117,45 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
                 last_entry_at = clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
 
+    def _report_removed(self, count: int, after: _StreamPosition) -> list[Dropped]:
+        """Report a gap of `count` entries, unless that is 0. Returns them for the counts of the next batch."""
+        if not count:
+            return []
+        problem = f"the stream has lost {format_count(count, 'unread message')} after the id {after.id}"
+        self.context.report(LOST_MESSAGES.attach(problem, "keep more entries, or read it more often"))
+        return [Dropped(REMOVED, count, expected=True)]
+
     async def _read_entries(
         self, redis: Client, start: _StreamPosition, limit: int
-    ) -> tuple[list[Record], _StreamPosition, list[Dropped]]:
-        """Return the entries after `start`, the position after them, and those that were removed unread."""
-        info: Any = await redis.xinfo_stream(self.options.key)
-        reply: Any = await redis.xread({self.options.key: start.id}, count=limit, block=int(POLL_INTERVAL * 1000))
+    ) -> tuple[list[Record], _StreamPosition]:
+        """Return the entries after `start`, and the position after them. Its number includes those removed unread."""
+        # Send both together, so that the counts describe the stream that is read, however busy its writers are.
+        async with redis.pipeline(transaction=False) as pipeline:
+            pipeline.xinfo_stream(self.options.key)
+            pipeline.xread({self.options.key: start.id}, count=limit, block=int(POLL_INTERVAL * 1000))
+            info, reply = await pipeline.execute(raise_on_error=False)  # the driver would reword an error
+        for answer in (info, reply):
+            if isinstance(answer, Exception):
+                raise answer
+
         decode = build_decoder(self.context)
         entries = reply[0][1] if reply else []
         records = [{"_id": decode_value(name), **decode_fields(fields, decode)} for name, fields in entries]
 
         last_id = _parse_id(decode_value(info["last-generated-id"]))
+        end_id = decode_value(entries[-1][0]) if entries else start.id
         missed = 0
         if "entries-added" not in info:  # before version 7
             first_id = _parse_id(decode_value(info["first-entry"][0])) if info["first-entry"] else last_id
             if [0, 0] < _parse_id(start.id) < first_id:
-                self.context.report(
-                    as_warning(
-                        "the stream was trimmed past the last entry that was read, so entries may be missing; keep "
-                        "more entries, or use Redis 7, which counts them"
-                    )
+                problem = (
+                    f"the stream was trimmed past the last entry that was read ({start.id}), so entries may be missing"
                 )
+                self.context.report(
+                    LOST_MESSAGES.attach(problem, "keep more entries, or use Redis 7, which counts them")
+                )
+                if not entries:  # move past the gap, or each run would report it
+                    end_id = decode_value(info["last-generated-id"])
         elif len(records) < limit and _parse_id(start.id) <= last_id:  # all that is left up to `last_id` has been read
             read = sum(_parse_id(decode_value(name)) <= last_id for name, _ in entries)
             missed = max(0, int(info["entries-added"]) - start.number - read)
@@ -136,9 +163,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             # More entries may follow, so count only those that were trimmed from the start of the stream.
             missed = max(0, int(info["entries-added"]) - int(info["length"]) - start.number)
 
-        end_id = decode_value(entries[-1][0]) if entries else start.id
-        end = _StreamPosition(end_id, start.number + len(records) + missed)
-        return records, end, [Dropped(REMOVED, missed, expected=True)] if missed else []
+        return records, _StreamPosition(end_id, start.number + len(records) + missed)
 
     async def _read_stream_info(self, redis: Client) -> tuple[_StreamPosition, int]:
         """Return the last entry, and how many entries the stream has."""

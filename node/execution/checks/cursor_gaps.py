@@ -19,6 +19,7 @@ from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import hash_position
 from node.core.protocol.run_notes import EMPTY
+from node.execution.checks.lost_messages import check_lost_messages
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
@@ -37,7 +38,7 @@ def check_planned_gaps(run: PlannedRun) -> None:
     source = run.source
     info = run.plugins.info
     if isinstance(source, ReadsOffsets):
-        run.state.update(check_gaps(info, source.gaps, run.notices.warn))
+        check_lost_messages(run, source.gaps)
     elif isinstance(source, ListsColumns):
         gaps = _compare_columns(run, source)
         run.state.update(check_gaps(info, gaps, run.notices.warn, _suggest_filling(info)))

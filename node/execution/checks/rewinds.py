@@ -6,8 +6,7 @@ a run has seen it rise below the cursor: those rows are missing for good.
 
 The text has no values of records, so a site may pass on its `Notice.summary`.
 
-A source that `ReadsOffsets` finds its gaps itself, and `cursor_gaps` finds others. Their warnings last and are
-dismissed in the same way.
+The warnings of `lost_messages` and `cursor_gaps` last and are dismissed in the same way.
 """
 
 from collections.abc import Callable, Sequence

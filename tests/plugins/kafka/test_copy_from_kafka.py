@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import re
 import sqlite3
 import tomllib
@@ -10,6 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from redis import Redis
 
 from collect_node import AsyncClient
 from node.commands.cli.tasks.show import format_task
@@ -35,6 +37,14 @@ def read_ids(file: str | Path, table: str) -> list[int] | None:
     return None
 
 
+def run_partial_copy(*arguments: str) -> str:
+    """Return the output of a copy that must be partial, because messages have expired."""
+    done = run_copy(*arguments)
+    output = " ".join((done.stdout + done.stderr).split())
+    assert (done.returncode, output.count("expired before they were read")) == (3, 1), output
+    return output
+
+
 def test_each_call_adds_the_new_messages_and_a_gap_is_reported_until_it_is_dismissed(kafka: str) -> None:
     topic = ScratchTopic(kafka, 2)
     topic.send(make_rows(0, 6000), partition=0)
@@ -46,12 +56,64 @@ def test_each_call_adds_the_new_messages_and_a_gap_is_reported_until_it_is_dismi
     def list_gaps(*flags: str) -> list[str]:
         return [text for text in read_result(topic.url, "lake/", *flags).warnings if "expired" in text]
 
+    assert "set expect.dismiss=lost-messages" in run_partial_copy(topic.url, "lake/")
     (warning,) = list_gaps()
-    assert list_gaps() == [warning]
     assert list_gaps("--set", re.findall(r"expect\.dismiss=\S+", warning)[0]) == []
     assert "--yes" in run_copy(topic.url, "lake/", "--full-refresh").stderr
     files = f"read_parquet('lake/{topic.name}/*.parquet', union_by_name = true)"
     assert query_duckdb(f"SELECT id FROM {files} ORDER BY id") == [(n,) for n in [*range(6001), 6003, 6004]]
+
+
+def test_only_unread_messages_of_several_topics_make_a_copy_partial(kafka: str) -> None:
+    topic = ScratchTopic(kafka)
+    ScratchTopic(kafka, name=f"{topic.name}_2").send(make_rows(0, 1))
+    command = (kafka, "shop.db", "--table", f"{topic.name}*")
+    topic.send(make_rows(0, 4))
+    topic.expire(0, 2)
+    assert read_result(*command).warnings == []
+
+    topic.send(make_rows(4, 6))
+    topic.expire(0, 6)  # nothing is left to read
+    assert f"table {topic.name}: up to 2 messages" in run_partial_copy(*command)
+
+    topic.send(make_rows(6, 8))
+    topic.expire(0, 7)
+    assert read_result(*command, "--set", "expect.dismiss=lost-messages").warnings == []
+    assert read_ids("shop.db", topic.name) == [2, 3, 7]
+
+
+def test_following_reports_a_gap_and_goes_on(kafka: str) -> None:
+    topic = ScratchTopic(kafka)
+    topic.send(make_rows(0, 1))
+    read_result(topic.url, "shop.db")
+    topic.send(make_rows(1, 3))
+    topic.expire(0, 2)
+    with follow_source(topic.url, "shop.db", ready="Caught up", code=3):
+        topic.send(make_rows(3, 4))
+        wait_for(lambda: read_ids("shop.db", topic.name) == [0, 2, 3])
+        assert "expired before they were read" in LOG.read_text()
+
+
+def test_a_failed_run_of_several_topics_sends_no_message_twice(kafka: str, redis: str) -> None:
+    """A function refuses one message, after Redis has got the earlier ones. That lasts for two calls."""
+    good = ScratchTopic(kafka)
+    bad = ScratchTopic(kafka, name=f"{good.name}_2")
+    good.send(make_rows(0, 2))
+    bad.send(make_rows(0, 12_000))
+    condition = f"row['id'] != 11_999 or os.path.exists({str(Path('repaired').resolve())!r})"
+    Path("check.py").write_text(f"import os\ndef check(row):\n    assert {condition}\n    return row\n")
+    command = [kafka, redis, "--table", f"{good.name}*", "--transform", "check.py:check"]
+    command += ["--set", "errors.dead_letters=false", "--set", "limits.batch_records=500"]
+
+    with Redis.from_url(redis) as client:
+        for _ in range(2):
+            read_result(*command, code=3)
+            assert 0 < client.llen(bad.name) < 12_000
+        Path("repaired").touch()
+        good.send(make_rows(2, 3))
+        assert read_result(*command).warnings == []
+        for topic, count in ((good, 3), (bad, 12_000)):
+            assert list(map(json.loads, client.lrange(topic.name, 0, -1))) == make_rows(0, count)
 
 
 def test_following_finds_new_messages_partitions_and_topics(kafka: str) -> None:
@@ -81,8 +143,7 @@ def test_a_failed_run_is_continued_and_reports_what_has_expired_since(kafka: str
     Path("repaired").touch()
     topic.send(make_rows(4, 6))
     topic.expire(0, 1)
-    (warning,) = read_result(*command).warnings
-    assert "expired before they were read (offsets 0 to 0 of partition 0)" in warning
+    assert "expired before they were read (offsets 0 to 0 of partition 0)" in run_partial_copy(*command)
     assert query_file(Path("shop.duckdb"), f"SELECT * FROM {topic.name} ORDER BY id") == [(n, n) for n in range(1, 6)]
 
 

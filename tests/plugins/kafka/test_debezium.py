@@ -240,7 +240,8 @@ def test_a_mirror_is_right_or_says_so_whatever_happens_to_its_topic(kafka: str) 
     topic.expire(0, 7)
     assert "has lost messages that were not read yet" in copy(*arguments, code=1)
     assert read_ids() == sorted(map(get_id, [rows[3], rows[5]]))
-    assert "the oldest messages" in copy(*arguments, "--full-refresh", "--yes")
+    assert "the oldest messages" in copy(*arguments, "--full-refresh", "--yes", code=3)
+    copy(*arguments, "--full-refresh", "--yes", "--set=expect.dismiss=lost-messages")
 
 
 @pytest.mark.campaign

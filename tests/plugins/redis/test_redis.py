@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from redis import Redis
 from redis.asyncio import Connection
+from redis.asyncio.client import Pipeline
 
 from collect_node.plugin import (
     Batch,
@@ -16,6 +17,7 @@ from collect_node.plugin import (
     CollectContext,
     CollectError,
     Permanent,
+    PluginContext,
     RecordError,
     ShardPlan,
     Since,
@@ -127,6 +129,27 @@ async def test_entries_that_were_removed_unread_are_counted(redis: str, client: 
     assert [record["_id"] for record in batch.records] == ids[6:]
     (only,) = await collect_batches(RedisStream, redis, key="orders", initial_snapshot=False)
     assert (only.records, only.end) == ([], [ids[-1], 10])
+
+
+async def test_an_old_server_reports_a_trimmed_stream_once(
+    redis: str, client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Before version 7, Redis does not count the entries that were added."""
+    execute = Pipeline.execute
+
+    async def hide_count(pipeline: Any, **options: Any) -> Any:
+        info, reply = await execute(pipeline, **options)
+        del info["entries-added"]
+        return info, reply
+
+    reports: list[Any] = []
+    monkeypatch.setattr(Pipeline, "execute", hide_count)
+    monkeypatch.setattr(PluginContext, "report", lambda _, text: reports.append(text.notice.kind))
+    ids = [client.xadd("orders", {"id": number}) for number in range(3)]
+    client.xtrim("orders", maxlen=0, approximate=False)
+    (batch,) = await collect_batches(RedisStream, redis, Since("", [ids[0], 3]), key="orders")
+    assert await collect_batches(RedisStream, redis, Since("", batch.end), key="orders") == []
+    assert reports == ["lost-messages"]
 
 
 async def test_what_a_dead_reader_took_comes_again(redis: str, client: Any) -> None:

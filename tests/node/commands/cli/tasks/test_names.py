@@ -363,3 +363,18 @@ def test_a_first_run_without_end_holds_back_a_renamed_field(origin: Origin, redi
         origin.wait_for_records("written", 2)
     assert "held back: mail" in origin.collect("show NAME")
     assert not origin.has_leaked()
+
+
+def test_a_run_without_end_alerts_of_lost_entries_and_goes_on(origin: Origin, redis: str) -> None:
+    origin.options = {"plugin": "redis-stream", "url": redis, "key": origin.name, "idle_timeout": "never"}
+    origin.write_task({"plugin": "sql", "path": f"{origin.name}/copy.db", "table": "people"}, mode="incremental")
+    origin.is_submitted = True
+    with Redis.from_url(redis) as client, client.pipeline() as transaction:
+        client.xadd(origin.name, {"id": 1})
+        origin.collect("submit task.json")
+        origin.wait_for_records("written", 1)
+        transaction.xadd(origin.name, {"id": 2})
+        transaction.xadd(origin.name, {"id": 3}, maxlen=1, approximate=False)
+        transaction.execute()
+        origin.wait_for_records("written", 2)
+    assert "has lost 1 unread message" in origin.collect("logs NAME")
