@@ -51,6 +51,7 @@ from plugins.kafka.topics import BROKER_DEFAULT, TopicRules, count_partitions, c
 from plugins.kafka.transactions import MessagesRefused, TransactionalWriter
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.json_batches import to_json_batch
+from plugins.shared.records.repeats import REPEATED_RUN
 
 MAX_TRANSACTION_BYTES = 16 << 20
 """A commit is due when its messages have this size."""
@@ -152,7 +153,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         for _, other in _list_positions(state):
             self._old_key_topics.update(other.list_old_key_topics())
         if stored.position is None and not (context.replaces or context.shard in ("plan", "letters")):
-            self._warn_of_repeats(state)
+            self._report_repeats(state)
         return Checkpoint(stored.position, stored.records, stored.max_cursor)
 
     async def write(self, batch: Batch) -> None:
@@ -383,15 +384,18 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
             self.context.report(as_warning(text))
             await self.context.alert(text)
 
-    def _warn_of_repeats(self, state: StateTopic) -> None:
-        """Warn if an earlier run has sent messages, but has neither finished nor been continued."""
+    def _report_repeats(self, state: StateTopic) -> None:
+        """Report a gap if an earlier run has sent messages, but has neither finished nor been continued.
+
+        It is no doubt, because that run cannot be continued any more. Stopping would only hold back newer rows.
+        """
         shard = self._shard
         published = max([(shard.generation, ""), *_list_published_runs(state)])
         for run, stored in _list_positions(state):
             if stored.records and published < (stored.generation, run) < (shard.generation, shard.run):
-                self.context.report(
-                    as_warning(f"run {run} has ended early, so the messages that it has sent may be sent again")
-                )
+                problem = f"run {run} has ended early, so the messages that it has sent may be sent again"
+                gap = replace(REPEATED_RUN, effect="gap")
+                self.context.report(gap.attach(problem, "let the consumers skip repeated messages"))
 
     def _require_current_run(self, *, has_begun: bool) -> None:
         """Raise Permanent if the messages of this run would repeat others, or follow newer versions of their rows."""

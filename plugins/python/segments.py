@@ -21,6 +21,7 @@ MAX_STATE_BYTES = 64 << 10
 MAX_HELD_ROWS = 100_000
 MAX_HELD_BYTES = 16 << 20
 """What waits for a checkpoint at most. As Python objects, rows take about five times the size of their JSON."""
+ROWS_DIFFER = "the function was interrupted long after a checkpoint, and yields other rows now"
 
 
 class RowsDiffer(Permanent):
@@ -29,10 +30,7 @@ class RowsDiffer(Permanent):
     code = "source-changed"
 
     def __init__(self) -> None:
-        super().__init__(
-            "the function was interrupted long after a checkpoint, and yields other rows now",
-            remedy="yield its state more often",
-        )
+        super().__init__(ROWS_DIFFER, remedy="yield its state more often")
 
 
 @dataclasses.dataclass(slots=True)

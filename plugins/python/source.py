@@ -11,7 +11,6 @@ from typing import Annotated, Any, NamedTuple
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.functions import InvalidFunction, describe_exception
 from collect_node._plugin.local_faults import may_be_local
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import AnySecret, InvalidOption, about
 from collect_node.plugin import (
     Batch,
@@ -25,10 +24,11 @@ from collect_node.plugin import (
     Source,
 )
 from plugins.python.call import FunctionCall, select_arguments
-from plugins.python.segments import RowsDiffer, RowSegments
+from plugins.python.segments import ROWS_DIFFER, RowsDiffer, RowSegments
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.records.json_batches import convert_inferred_fields
+from plugins.shared.records.repeats import REPEATED_RUN
 from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call
@@ -133,10 +133,12 @@ class PythonSource(Source[PythonSourceOptions]):
                     async for batch in batches:
                         yield batch
                 checkpoint.done = True
-            except RowsDiffer as error:
+            except RowsDiffer:
                 if context.request.mode == "full":  # the next run starts over; an incremental one would continue here
                     raise
-                self.context.report(as_warning(f"up to {checkpoint.rows:,} rows are stored twice, because {error}"))
+                problem = f"up to {checkpoint.rows:,} rows would be stored twice, because {ROWS_DIFFER}"
+                remedy = "let it yield the same rows in the same order, and yield its state more often"
+                self.context.report(REPEATED_RUN.attach(problem, remedy))
                 checkpoint.rows = 0
 
     @contextlib.asynccontextmanager

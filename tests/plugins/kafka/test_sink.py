@@ -148,13 +148,15 @@ async def test_a_run_cannot_write_after_a_full_refresh(destination: Destination)
     assert destination.read_ids(2) == [0, 1]
 
 
-async def test_a_run_warns_if_it_may_repeat_an_unfinished_one(destination: Destination) -> None:
+async def test_a_run_has_a_gap_if_it_may_repeat_an_unfinished_one(destination: Destination) -> None:
     failed, _ = await destination.open_sink()
     await commit_ids(failed, None, 1)
     sink, _ = await destination.open_sink(run="r02")
     await sink.publish(RunSummary(task=destination.topic, run="r02"))
     await destination.open_sink(run="r03")
-    assert destination.warnings == ["run r01 has ended early, so the messages that it has sent may be sent again"]
+    (gap,) = destination.warnings
+    assert gap.startswith("run r01 has ended early, so the messages that it has sent may be sent again")
+    assert "repeated-run" in gap
 
 
 async def test_old_runs_leave_the_state_and_cannot_repeat(

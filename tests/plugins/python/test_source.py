@@ -222,7 +222,11 @@ def test_many_rows_without_a_checkpoint_are_never_doubled_silently(route: Route,
     route.config["varies"] = varies
     result = route.run("large", mode=mode)
     if mode == "incremental":
-        assert "up to 16 rows are stored twice" in str(result.tasks)
+        assert "up to 16 rows would be stored twice" in str(result.error)
+        route.client.start_run(route.name)
+        assert "repeated-run" in str(route.client.wait(route.name, check=False, timeout=HANG_TIMEOUT).error)
+        route.client.apply(route.build_spec("large", mode=mode, expect={"dismiss": "repeated-run"}))
+        route.run_again()
         assert route.read_column("id") == sorted([*range(16), *range(20)])
         return
     if varies:
