@@ -5,7 +5,8 @@ into their options, and key, mode and transforms are those of the stream. `choos
 the `[streams]` tables and from what the source knows about the stream.
 
 A stream that lacks the key or the cursor field is copied in full, and replaced. If the user has stated `append` or
-`upsert`, it stops instead. But if earlier runs have already replaced its copy, it goes on, with a warning.
+`upsert`, it stops instead. But if earlier runs have already replaced its copy, it goes on, with a warning. A sink
+that cannot replace gets all rows once. It gets them again only if the user has stated a mode.
 """
 
 import contextlib
@@ -39,7 +40,7 @@ from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS, list_matching_patterns, matches_name
 from state.facts import SinkSettings, StreamPlan
 
-REPEATED_ROWS = "each run appends all its rows again"
+REPEATED_ROWS = "a further run would append all its rows again"
 REPLACED_INBOX = "each run replaces its copy, so keep all files in their folder, or their rows are lost"
 MAX_PATH_NAME_BYTES = 200
 """The most bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
@@ -362,7 +363,8 @@ class _StreamPlanner:
     def _avoid_repeated_rows(self, modes: list[str]) -> list[str]:
         """Let a full copy in an incremental task replace its rows. An append would add them all again in each run.
 
-        It still appends, with a warning, if `[streams]` says so or if the sink cannot replace.
+        It still appends if `[streams]` says so, or if the sink cannot replace. Unless the user has stated a mode, the
+        plan then has the warning `REPEATED_ROWS`; see `refuse_repeated_rows`.
         """
         chosen = []
         for mode, (sink, _) in zip(modes, self._sinks, strict=True):
@@ -374,7 +376,8 @@ class _StreamPlanner:
             else:
                 chosen.append("append")
 
-        if "append" in chosen:
+        appending = [table for table, mode in zip(self._spec.sink, chosen, strict=True) if mode == "append"]
+        if not self._rule.mode and any(map(_repeats_rows_unasked, appending)):
             self._warnings.append(REPEATED_ROWS)
         return chosen
 
@@ -396,6 +399,41 @@ class _StreamPlanner:
             if not self._was_replaced:
                 raise error
             self._warnings.append(f"each run still replaces its copy: {error}")
+
+
+def is_redis_log(table: PluginTable) -> bool:
+    """Check whether a sink is a list or a stream of Redis. Its traits cannot tell, because a hash is overwritten."""
+    return get_traits(table).has_hashes and not table.get("hash")
+
+
+def is_log_sink(table: PluginTable, traits: SinkTraits | None) -> bool:
+    """Check whether a sink promises each row once and takes none back. `traits` is None for an unknown plugin."""
+    return is_redis_log(table) or (traits is not None and traits.is_log)
+
+
+def _repeats_rows_unasked(table: PluginTable) -> bool:
+    """Check whether a sink that cannot replace would keep a row twice, and the user has stated no mode for it."""
+    is_stated = table.get("mode") or table.get("key")
+    return not (is_stated or get_traits(table).is_synthetic or (get_traits(table).has_hashes and table.get("hash")))
+
+
+def refuse_repeated_rows(spec: TaskSpec, plan: StreamPlan) -> None:
+    """Raise Permanent if a stream whose rows a sink has got already would append them all again, without a stated mode.
+
+    A Singer target may upsert by itself, and a site does not know the options of its sink. So those keep the warning.
+    """
+    repeating = filter(_repeats_rows_unasked, spec.sink)
+    may_upsert = all(table["plugin"] in ("singer", BUFFER_SINK) for table in repeating)
+    if REPEATED_ROWS in plan.warnings and not may_upsert:
+        raise Permanent(
+            "it is read in full, so each run would append all its rows again",
+            code="field",
+            remedy=(
+                "give it a cursor, or leave it out; to allow that, ",
+                suggest_stream_option(plan.name, "mode", "append"),
+            ),
+            fault=Fault(cause="an append needs a cursor"),
+        )
 
 
 def _describe_appended_changes(name: str, keyless: str) -> str:

@@ -69,6 +69,7 @@ class PlannedWrite:
         lacks_cursor: The run is incremental, and has no cursor for this destination.
         deletes: The upsert deletes rows, by `on_delete` or its filter, and could delete those already there.
         is_blocked: The destination cannot be written in this mode.
+        repeats_copy: A full copy without a stated mode would add its rows to its own earlier ones, as in a topic.
 
     """
 
@@ -79,6 +80,7 @@ class PlannedWrite:
     lacks_cursor: bool = False
     deletes: bool = False
     is_blocked: bool = False
+    repeats_copy: bool = False
 
 
 def decide_write(write: PlannedWrite) -> Decision:
@@ -91,6 +93,7 @@ def decide_write(write: PlannedWrite) -> Decision:
         (drops_rows and write.content is Content.OWN_COPY, Decision.GO_ON),
         (write.refreshes, Decision.ASK_REFRESH),
         (write.mode == "replace", Decision.ASK_MODE),
+        (write.repeats_copy, Decision.ASK_MODE),
         (write.mode == "append" and write.lacks_cursor, Decision.ASK_DUPLICATES),
         (write.deletes and (write.content.is_of_other_job or write.content is Content.EDITED), Decision.ASK_DELETES),
         (write.content.is_of_other_job and not write.is_stated, Decision.ASK_MODE),
@@ -102,6 +105,8 @@ def decide_write(write: PlannedWrite) -> Decision:
 def describe_question(write: PlannedWrite) -> str:
     """Say what the run would do, as a phrase that follows the word "would". Returns "" if there is nothing to ask."""
     verb = {"replace": "replace", "append": "add to", "upsert": "overwrite the rows with the same key in"}[write.mode]
+    if write.repeats_copy:
+        verb = "add all rows again to"
     effects = {
         Decision.ASK_MODE: f"{verb} {write.content}",
         Decision.ASK_REFRESH: f"start over and replace {write.content}",

@@ -186,12 +186,23 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
         history = await self.read_history(task)
         if self.options.hash is None:
             bookmarks = decode_bookmarks(history.bookmarks).values()
-            return SinkContent(history=history, has_records=any(bookmark.after is not None for bookmark in bookmarks))
+            has_cursor = any(bookmark.after is not None for bookmark in bookmarks)
+            return SinkContent(history=history, has_records=has_cursor, records=await self._count_entries())
         async with contextlib.aclosing(scan_keys(self._connection, _build_key_pattern(self._template))) as keys:
             async for key in keys:
                 if not key.startswith(b"_collect:"):
                     return SinkContent(history=history, has_records=True)
         return SinkContent(history=history)
+
+    async def _count_entries(self) -> int | None:
+        """Return the length of the list or the stream; None if the user may only write to it."""
+        from redis.exceptions import ResponseError
+
+        options = self.options
+        async with self._connection as redis:
+            with contextlib.suppress(ResponseError):
+                return int(await (redis.llen(options.list) if options.list else redis.xlen(options.stream or "")))
+        return None
 
     async def write_identity(self, task: str, identity: str) -> None:
         async with self._connection as redis:

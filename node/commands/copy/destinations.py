@@ -23,7 +23,7 @@ from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
 from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
 from node.spec.effective import deletes_rows, keeps_rows
-from node.spec.streams import bind_transform, list_all_transforms, suggest_stream_option
+from node.spec.streams import bind_transform, is_redis_log, list_all_transforms, suggest_stream_option
 from node.spec.write_modes import (
     Content,
     Decision,
@@ -234,6 +234,8 @@ class Destinations:
         """Return what `decide_write` needs to know about one destination."""
         # `has_cursor`: the job can continue there, from a bookmark or from its state folder.
         continues = sink.has_cursor and not (self.replaces or _find_unbuilt_file(self.job, sink))
+        if not (stated_mode or continues) and self._repeats_copy(sink):
+            return PlannedWrite(mode="append", is_stated=False, content=Content.OWN_COPY, repeats_copy=True)
         content = self._judge_content(sink, continues=continues)
 
         is_incremental = self.job.task.spec.mode == "incremental"
@@ -257,6 +259,18 @@ class Destinations:
             deletes=sink.upserts and sink.identity is not None and deletes,
             is_blocked=not continues and bool(self._explain_obstacle(sink, content)),
         )
+
+    def _repeats_copy(self, sink: InspectedSink) -> bool:
+        """Check whether a full copy would double its earlier rows in a topic, or in a list or a stream of Redis."""
+        job = self.job
+        # Piped input has new rows in each call, and `--full-refresh` asks for all rows again.
+        if job.task.spec.mode != "full" or job.is_piped or self.options.full_refresh:
+            return False
+
+        # A list that its consumers have emptied gets no row twice.
+        has_rows = sink.content.records if is_redis_log(sink.table) else sink.is_log and sink.content.has_records
+        is_own = sink.identity is not None and sink.identity.request == hash_request(PRIVATE_MESH_ID, job.origin)
+        return bool(has_rows) and is_own and not sink.has_other_filter
 
     def _judge_content(self, sink: InspectedSink, *, continues: bool) -> Content:
         """Return what a destination holds, given how this call starts. `_classify_content` knows only the job.
@@ -328,6 +342,8 @@ class Destinations:
         }
         choices = "|".join(mode for mode, is_possible in modes.items() if is_possible)
         state_mode = Phrase("write-mode", "set the mode of the sink to")
+        if write.repeats_copy:
+            return f"to allow that, {state_mode} append; to add only new rows, use --incremental"
         remedies = {
             Decision.ASK_MODE: f"to say what you mean, {state_mode} {choices}",
             Decision.ASK_REFRESH: "--reload in place of --full-refresh keeps them" if sink.upserts else None,

@@ -585,6 +585,9 @@ async def choose_stream(
     stream = replace(stream, label=label, task_generation=job.generation, rules_hash=rules_hash, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
     stream = plan_stream_start(info, replace(stream, serial=source.resumes_last_run), state)
+    is_skipped_in_retry = name in job.hints.get(PUBLISHED_STREAMS_HINT, {})
+    if state and state.published_with_records and continues_stream(stream, state) and not is_skipped_in_retry:
+        streams.refuse_repeated_rows(spec, stream)
 
     narrowed = streams.narrow_spec(spec, stream, info.registry)
     warnings = list(stream.warnings)

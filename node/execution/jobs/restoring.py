@@ -55,7 +55,8 @@ def _build_stream_state(stream: InspectedStream, saved: SavedState) -> StreamSta
     assert stream.plan is not None
     used = saved.settings or stream.plan
     plan = replace(stream.plan, mode=used.mode, cursor_field=used.cursor_field, sinks=used.sinks)
-    with_records = saved.run if stream.sinks[0].content.has_records else ""
+    content = stream.sinks[0].content
+    with_records = saved.run if content.has_records or content.records else ""  # a Redis list has only the count
     return StreamState(
         replace(plan, generation=saved.generation), "", saved.cursor, saved.notes, saved.run, with_records
     )

@@ -81,6 +81,15 @@ def test_the_next_call_continues_a_failed_one(kafka: str) -> None:
     assert [int(message.key() or b"") for message in wait_for_messages(kafka, topic, 22)] == [*range(1, 23)]
 
 
+def test_a_repeated_full_copy_needs_a_mode(kafka: str) -> None:
+    topic = f"t{uuid.uuid4().hex[:12]}"
+    Path("orders.csv").write_text("id\n1\n")
+    read_result("orders.csv", f"{kafka}/{topic}")
+    assert "--write-mode append" in read_error("orders.csv", f"{kafka}/{topic}", code=2)[1]
+    read_result("orders.csv", f"{kafka}/{topic}", "--write-mode", "append")
+    assert len(wait_for_messages(kafka, topic, 2)) == 2
+
+
 def test_follow_needs_a_slot_that_stays_and_says_so_before_it_connects() -> None:
     _, message = read_error("postgresql://me@127.0.0.1:1/shop", "kafka://127.0.0.1:1", "--follow", code=2)
     assert message.startswith("--follow: this sink needs a replication slot that stays")
