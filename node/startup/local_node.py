@@ -50,7 +50,7 @@ from node.security.roster import ROSTER_FILE, Roster
 from node.security.setting_history import Revisions
 from node.service import C, Service, ServiceHost
 from node.services.tasks.hosts.roots import inspect_plugin
-from node.spec.streams import would_upsert_by_batch_key
+from node.spec.streams import is_log_sink, would_upsert_by_batch_key
 from plugins.catalog.capabilities import ReadsOffsets
 from plugins.catalog.entry_points import read_own_version
 from plugins.catalog.registry import Registry, UnknownPlugin
@@ -305,7 +305,7 @@ def _build_core(
         resumes=lambda name: find_source(name).resumes_last_run,
         captures_changes=lambda name: find_source(name).captures_changes,
         reads_offsets=lambda name: issubclass(find_source(name), ReadsOffsets),
-        writes_log=lambda tables: any(sink and sink.is_log for sink in map(mesh_registry.find_sink_traits, tables)),
+        writes_log=lambda tables: any(is_log_sink(table, mesh_registry.find_sink_traits(table)) for table in tables),
         needs_batch_key=needs_batch_key,
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.submissions.take_intact_facts,

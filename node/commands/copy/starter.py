@@ -15,12 +15,14 @@ from node.commands.copy.old_state import keep_stored_retry
 from node.commands.copy.reconcile import list_accepted_names
 from node.commands.copy.start_plan import CopyStart
 from node.core.scheduling.bound_names import collect_bound_names
+from node.core.scheduling.run_start import has_interrupted_stream
 from node.core.scheduling.task import has_passed_on_doubted_rows
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.restoring import summarize_streams
 from node.services.tasks.storage.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec
+from node.spec.streams import is_redis_log
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun
 from state.facts import FIRST_RUN, PrunedRunsSummary
 
@@ -83,9 +85,12 @@ class RunStarter:
     def _continues_failed_run(self) -> bool:
         """Check whether the node lets the next run take over the checkpoints of a failed one."""
         call = self._call
-        writes_log = call.is_incremental and any(sink.is_log for sink in call.list_sinks())
+        writes_log = call.is_incremental and any(sink.is_log or is_redis_log(sink.table) for sink in call.list_sinks())
         cannot_repeat_rows = call.reads_offsets or (writes_log and len(call.streams) == 1)
-        last = call.node.open_task().live_task.find_last_load()
+        task = call.node.open_task().live_task
+        if writes_log and has_interrupted_stream(task, next(task.iter_load_names(), "")):
+            return True
+        last = task.find_last_load()
         if call.is_incremental and last is not None and has_passed_on_doubted_rows(last):
             return True
         return cannot_repeat_rows and call.node.open_task().describe_task().state == "failed"

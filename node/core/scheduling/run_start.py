@@ -267,8 +267,11 @@ def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun
 
     - the source delivers each record only once, as a queue does: only a later run can publish what was committed;
     - the source `ReadsOffsets`: the committed records may have expired there;
-    - a sink `is_log`: it would get the committed records a second time;
+    - a sink is a log, such as a topic or a Redis list: it would get the committed records a second time;
     - a doubt has stopped it, and a sink has passed its rows on. Otherwise each run would send them again.
+
+    The other streams of a run wait while it is continued. So a failed run of several streams is continued only if a log
+    has rows of a stream that is not published.
     """
     if run.request.origin and not _is_retry_obsolete(task, run):
         return run.request.origin
@@ -281,6 +284,8 @@ def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun
 
     last = next((name for name in task.iter_load_names() if name < run.name), "")
     fact = merge.find_run_fact(task.facts, last)
+    if scheduler.writes_log(spec.sink) and has_interrupted_stream(task, last) and _has_same_streams(task, run, last):
+        return last
     if fact is None or not _is_load_unfinished(task, fact, run.generation):
         return ""
     if not (may_not_read_again or scheduler.writes_log(spec.sink) or has_passed_on_doubted_rows(fact)):
@@ -306,10 +311,7 @@ def _is_load_unfinished(task: LiveTask, fact: RunFact, generation: int) -> bool:
 
 
 def _has_plan_for_one_stream(run: RunFacts) -> bool:
-    """Check whether the run has planned shards of a single stream.
-
-    A run of several streams is not continued, because one that keeps failing would hold up the others.
-    """
+    """Check whether the run has planned shards of a single stream."""
     plan = merge.pick_plan(run)
     return plan is not None and bool(plan.shards) and not any(stream.name for stream in plan.streams)
 
@@ -329,9 +331,33 @@ def _can_continue_streams(task: LiveTask, run: LiveRun, last: str) -> bool:
     if not (last in task.desired.abandoned or has_passed_on_doubted_rows(fact)):
         return False
 
-    was_edited = fact.revision != run.effective.revision or fact.fingerprint != run.fingerprint
     has_unplanned_stream = any(stream.status == "failed" for stream in plan.streams)
-    return not (was_edited or has_unplanned_stream or run.request.streams)
+    return not has_unplanned_stream and _has_same_streams(task, run, last)
+
+
+def _has_same_streams(task: LiveTask, run: LiveRun, last: str) -> bool:
+    """Check that the task and its cursors are unchanged since the run `last`, and that `run` refreshes no stream."""
+    fact = merge.find_run_fact(task.facts, last)
+    if fact is None or run.request.streams or fact.revision < task.desired.cursor_revision:
+        return False
+    return (fact.revision, fact.fingerprint) == (run.effective.revision, run.fingerprint)
+
+
+def has_interrupted_stream(task: LiveTask, name: str) -> bool:
+    """Check whether one of the several streams of a run has failed after it had committed rows, and can continue."""
+    fact = merge.find_run_fact(task.facts, name)
+    if fact is None or fact.state not in ("failed", "partial"):
+        return False
+
+    runs = task.facts.runs
+    ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
+    written = {split_shard_key(key)[0] for key, shard in ended.items() if shard.totals.written}
+    failed = {split_shard_key(key)[0] for key, shard in ended.items() if shard.state == "failed"}
+    # With the same plan and positions, these would fail in every run.
+    hopeless = {
+        split_shard_key(key)[0] for key, shard in ended.items() if shard.code in ("source-changed", "nothing-usable")
+    }
+    return bool((written & failed) - hopeless - {""})
 
 
 def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:

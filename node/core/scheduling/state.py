@@ -84,7 +84,7 @@ class SchedulerState:
         self.reads_offsets: Callable[[str], bool] = lambda _: False
         """Tells whether the source with this name `ReadsOffsets`."""
         self.writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False
-        """Tells whether one of these sinks `is_log`."""
+        """Tells whether one of these sinks `is_log`, or is a list or a stream of Redis."""
         self.mesh_id = ""
         """The id of this mesh, which tells its submits from another mesh's submits with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS

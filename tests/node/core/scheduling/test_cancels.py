@@ -199,6 +199,26 @@ def test_the_cancel_of_a_run_that_the_steward_does_not_know_keeps_the_schedule(h
     assert len(collect_started_runs(harness, 300)) == 4
 
 
+@pytest.mark.parametrize(("writes_log", "written"), [(True, 1), (True, 0), (False, 1)])
+def test_a_failed_stream_holds_up_the_others_only_if_a_log_has_its_rows(
+    harness: CoreHarness, written: int, *, writes_log: bool
+) -> None:
+    harness.core.scheduler.writes_log = lambda _: writes_log
+    (task,) = harness.submit(make_spec("many", **INCREMENTAL))
+    plan_streams(harness, "ab")
+    end_job([harness], "a/0", written=1, max_cursor=1)
+    end_job([harness], "a/(publish)")
+    job = end_job([harness], "b/0", "failed", written=written, position=7, retryable=False, error="refused")
+    assert harness.run_state(task) == "partial"
+
+    harness.send_command(task, "run", run="second")
+    harness.advance()
+    if writes_log and written:
+        assert harness.only_job("shard").sink_run == job.key.run
+    else:
+        assert not harness.only_job("plan").origin
+
+
 def test_a_log_does_not_get_the_rows_of_a_cancelled_run_of_several_streams_again(harness: CoreHarness) -> None:
     harness.core.scheduler.writes_log = lambda _: True
     (task,) = harness.submit(make_spec("many", **INCREMENTAL))
