@@ -178,12 +178,15 @@ async def test_heartbeat_and_alertmanager_receivers_work_and_obey_secrets(
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("kind", ["webhook", pytest.param("apprise", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("kind", "field"),
+    [("webhook", "errcode"), ("webhook", "code"), pytest.param("apprise", "code", marks=pytest.mark.slow)],
+)
 async def test_a_refusal_with_status_200_fails_and_the_answer_is_shown(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], kind: str
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], kind: str, field: str
 ) -> None:
     async def answer(request: web.BaseRequest) -> web.Response:
-        return web.json_response({"errcode": code, "errmsg": f"about {request.path}"})
+        return web.json_response({field: code, "errmsg": f"about {request.path}"})
 
     monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
     async with RawTestServer(answer) as server:
@@ -193,7 +196,7 @@ async def test_a_refusal_with_status_200_fails_and_the_answer_is_shown(
         for code in (300001, 0):
             assert await run_cli("alert test robot") == (1 if code else 0)
             printed = "".join(capsys.readouterr())
-            assert f'"errcode": {code}' in printed
+            assert f'"{field}": {code}' in printed
             assert "canary" not in printed
 
 
