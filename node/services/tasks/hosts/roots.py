@@ -5,7 +5,6 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from collect_node.plugin import Effect
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.scheduling.sides import PluginUse
 from node.execution.host.roots import split_root
@@ -57,13 +56,6 @@ class TaskRoots:
                 messages.append(
                     f"the dot in the sink's table {sink['table']!r} is part of the table's name; to choose a schema, "
                     "set the option schema, and remove it from table"
-                )
-
-        for sink in spec.sink:
-            traits = self.registry.find_sink_traits(sink)
-            if traits is not None and traits.effect is Effect.AT_LEAST_ONCE:
-                messages.append(
-                    f"sink {sink['plugin']} is at least once: a crash or a network partition may duplicate rows"
                 )
         return messages
 

@@ -78,7 +78,7 @@ def test_submit_accepts_several_files(mesh: RunningNode, capsys: Capture) -> Non
     toml = write_file("c.toml", 'name = "several-c"\n[source]\nplugin = "bench"\n[sink]\nplugin = "discard"\n')
     out, err = run_cli(capsys, "submit", write_task("several-a"), toml, "--durability", "1")
     assert [line.split()[0] for line in out.splitlines()[1:]] == ["several-a", "several-c"]
-    assert "warning: several-a: sink discard is at least once" in err
+    assert "warning" not in err
     unnamed = write_file("d.json", '{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}')
     out, _ = run_cli(capsys, "submit", unnamed, unnamed)
     assert len({line.split()[0] for line in out.splitlines()[1:]}) == 2, "each is a request of its own"
@@ -170,7 +170,7 @@ def test_a_plan_says_what_a_submit_would_do_and_changes_nothing(mesh: RunningNod
         f"  writes to  jsonl {mesh.root}/planned",
     ]
     assert "unknown would be a new task\n  runs       20" in out
-    assert "warning: unknown: sink discard is at least once" in err
+    assert "warning" not in err
     assert "no task" in run_cli(capsys, "show", "planned", code=1)[1]
     run_cli(capsys, "submit", write_spec(known), "--wait")
 

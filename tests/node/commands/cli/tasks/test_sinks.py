@@ -86,7 +86,7 @@ def test_apply_changes_adds_and_names_what_is_left(mesh: RunningNode, capsys: Ca
     assert run_cli(capsys, "task", "apply", write_task("grown", "lake", **YEARLY))[0] == "grown.lake: submitted\n"
     out, err = run_cli(capsys, "task", "apply", write_task("grown", "shop", "lake", priority=7, **YEARLY))
     assert out == "grown.shop: submitted\ngrown.lake: priority: 5 -> 7\n"
-    assert [line for line in err.splitlines() if "is at least once" not in line] == []
+    assert err == ""
     out, err = run_cli(capsys, "task", "apply", write_task("grown", "shop", priority=7, **YEARLY))
     assert out == "grown.shop: unchanged\n"
     assert "grown.lake is not in grown.json" in err
