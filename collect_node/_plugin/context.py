@@ -450,6 +450,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     **Sources**
 
     - `named_streams`: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
+    - `replaces_rows`: Set for a crawl. The run removes the rows of a sink that it has not read.
     - `is_run_reading`: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
       read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source that
       holds a snapshot beyond its own job asks every second, which also keeps its process alive.
@@ -510,6 +511,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     hides_values: bool = False
 
     named_streams: Collection[str] = ()
+    replaces_rows: bool = False
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
 
     expects_one_record: bool = False

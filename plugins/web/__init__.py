@@ -8,12 +8,14 @@
     items     turns the items of pages into records, each once, and compares them with the last crawl
     history   stores what a crawl has found, for the next one
     review    judges a finished crawl: broken selectors, lost pages, deleted items
+    doubts    reports the evidence that rows or values are missing
     visitor   fetches a page, with the help of the next five modules
     client    sends requests politely: robots.txt, delays, cookies
     login     logs in with a form, and again when the session expires
     browser   runs the JavaScript of a page in Chromium
     parameters  removes session ids from links
     downloads  stores the files that records link to
+    error_pages  tells an error page from a page that is meant to be downloaded
     page      takes fields and links out of a page or a sitemap
     selectors, extraction, structured
               the forms of selectors, their use on a page, and JSON-LD and tables

@@ -21,7 +21,7 @@ from yarl import URL
 
 from collect_node._plugin.errors import PROXY_FAILED
 from collect_node._plugin.faults import LOCAL_FAULT
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.options.masking import mask_text
@@ -41,6 +41,8 @@ GRACE_SECONDS = 5.0
 """How long a page that has the awaited selector may keep making requests. Some pages poll for ever."""
 MAX_REQUESTS = 500
 """Of one page."""
+MAX_UNLOADED = 20
+"""The failed requests that are noted for one page."""
 MAX_CACHE_BYTES = 32 << 20
 """Of the scripts and style sheets that are kept for further pages."""
 _FLAGS = (
@@ -52,6 +54,7 @@ _FLAGS = (
     "--disable-gpu",
 )
 _LOADED_KINDS = frozenset({"document", "script", "stylesheet", "xhr", "fetch"})
+_DATA_KINDS = frozenset({"xhr", "fetch", "eventsource", "websocket"})
 _OWN_HEADERS = frozenset({"host", "cookie", "user-agent", "accept-encoding", "content-length", "connection"})
 _TRANSFER_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding", "set-cookie"})
 _HASH_ROUTE = re.compile(r'href="[^"#]*#(?:!/?|/)\w')
@@ -94,17 +97,21 @@ class _Profile:
 
 
 class Browser:
-    """The browser of one shard. It starts on first use. `failure`: why it cannot start."""
+    """The browser of one shard. It starts on first use. `failure`: why it cannot start.
 
-    def __init__(self, client: SiteClient) -> None:
+    `is_target`: the shard is one target of a list.
+    """
+
+    def __init__(self, client: SiteClient, *, is_target: bool = False) -> None:
         self.client = client
+        self.is_target = is_target
         self._lock = asyncio.Lock()
         self._stack = contextlib.AsyncExitStack()
         self._chromium: Chromium | None = None
         self._profiles: dict[Any, _Profile] = {}
         """By the cookie jar of the session. A page of an expired session cannot spoil the storage of the next."""
         self._files: dict[tuple[str, str], SiteResponse] = {}
-        self._warnings = set[str]()
+        self._reported = set[str]()
         self.failure: CollectError | None = None
 
     async def render_page(self, response: SiteResponse) -> SiteResponse:
@@ -150,10 +157,11 @@ class Browser:
             self._files[key] = response
         return response
 
-    def warn_once(self, kind: str, text: str) -> None:
-        if kind not in self._warnings:
-            self._warnings.add(kind)
-            self.client.context.report(as_warning(text))
+    def report_once(self, kind: str, text: NoticeText) -> None:
+        """Report the first note or warning of a kind. A doubt would get lost in the callbacks of a page."""
+        if kind not in self._reported:
+            self._reported.add(kind)
+            self.client.context.report(text)
 
     @contextlib.asynccontextmanager
     async def _open_tab(self, client: SiteClient, response: SiteResponse, *, stays: bool) -> AsyncIterator["_Tab"]:
@@ -222,7 +230,8 @@ class Browser:
                 browser = await chromium.launch(chromium_sandbox=not is_root_user(), **settings)
             except Error:
                 browser = await chromium.launch(**settings)
-                self.warn_once("sandbox", "Chromium runs without its sandbox, which this host does not permit")
+                text = "Chromium runs without its sandbox, which this host does not permit"
+                self.report_once("sandbox", as_warning(text))
         except Error as error:
             raise Permanent(
                 f"render needs Chromium, which does not start: {str(error).splitlines()[0]}; install it on every host, "
@@ -260,9 +269,10 @@ class _Tab:
         self._failure: CollectError | None = None
         self._outcome: SiteResponse | None = None
         """What stands for the page: a redirect, or the refusal of a request for its data."""
+        self._unloaded: dict[str, None] = {}
         self._popups = list["Page"]()
         page.on("popup", lambda popup: self._popups.append(popup))  # noqa: PLW0108 -- it refuses built-in methods
-        page.on("websocket", lambda _: self._warn_of_stream())
+        page.on("websocket", lambda socket: self._note_stream(socket.url, "websocket"))
 
     @property
     def has_left_origin(self) -> bool:
@@ -313,7 +323,7 @@ class _Tab:
                 remedy = "set wait_for" if is_found else 'name the pages that have it, as in render = ["/products/*"]'
                 text = f"pages such as {self._document.url} {problem} for {self._options.timeout:g} s; {remedy}"
                 if self._stays:  # else the login reports what it lacks
-                    self._browser.warn_once(problem, text)
+                    self._browser.report_once(problem, as_warning(text))
                 return
 
     async def read_content(self) -> SiteResponse:
@@ -332,8 +342,8 @@ class _Tab:
             return SiteResponse(self._document.url, 302, CIMultiDict(Location=self._options.login.url))
         if _HASH_ROUTE.search(text):
             text = f"pages such as {self._document.url} link to routes after a #, which the crawl cannot visit"
-            self._browser.warn_once("routes", text)
-        return self._document._replace(body=body, charset="utf-8")
+            self._browser.report_once("routes", as_note(text))
+        return self._document._replace(body=body, charset="utf-8", unloaded=tuple(self._unloaded))
 
     async def answer_request(self, route: "Route") -> None:
         from playwright.async_api import Error
@@ -358,7 +368,7 @@ class _Tab:
         if url is None or request.resource_type not in _LOADED_KINDS:
             self._requests -= 1  # it does not count towards MAX_REQUESTS
             if request.resource_type == "eventsource":
-                self._warn_of_stream()
+                self._note_stream(address, "eventsource")
             return None
         if self._requests > MAX_REQUESTS:
             self._failure = Permanent(f"{self._document.url} makes more than {MAX_REQUESTS} requests", code="render")
@@ -375,7 +385,7 @@ class _Tab:
             await asyncio.wait([task])
             response = None if task.cancelled() else task.result()
         except CollectError as error:
-            self._note_failure(url, error)
+            self._note_failure(url, request.resource_type, error)
             return None
         finally:
             self._pending.discard(task)
@@ -405,11 +415,8 @@ class _Tab:
         elif login and response.status in (401, 403):
             self._outcome = response._replace(url=self._document.url)
         elif response.status >= 400 and request.resource_type != "stylesheet":
-            self._browser.warn_once(
-                f"status {response.status}",
-                f"pages such as {self._document.url} may be incomplete: {url.partition('?')[0]} answers "
-                f"{response.status}",
-            )
+            failure = f"{url.partition('?')[0]} answers {response.status}"
+            self._note_unloaded(url, request.resource_type, failure, cause=f"status {response.status}")
 
     def _is_login_page(self, url: str) -> bool:
         form = self._options.login.url.partition("?")[0] if self._options.login else None
@@ -454,20 +461,26 @@ class _Tab:
         is_domain = "." in parent and len(parent.partition(".")[0]) > 3  # unlike co.uk
         return f".{host}".endswith(f".{parent if is_domain else own.removeprefix('www.')}")
 
-    def _warn_of_stream(self) -> None:
-        self._browser.warn_once(
-            "stream",
-            f"pages such as {self._document.url} may be incomplete: WebSockets and server-sent events do not work",
-        )
+    def _note_stream(self, url: str, kind: str) -> None:
+        self._note_unloaded(url, kind, "WebSockets and server-sent events do not work", cause="stream")
 
-    def _note_failure(self, url: str, error: CollectError) -> None:
+    def _note_failure(self, url: str, kind: str, error: CollectError) -> None:
         if (self._is_own(url) and error.code not in ("robots", "network")) or error.code in ("secret", PROXY_FAILED):
             self._failure = error
         else:
-            self._browser.warn_once(
-                f"{error.code} {self._is_own(url)}",
-                f"pages may be incomplete, because the browser could not load all that they ask for: {error}",
-            )
+            self._note_unloaded(url, kind, str(error), cause=f"{error.code} {self._is_own(url)}")
+
+    def _note_unloaded(self, url: str, kind: str, failure: str, *, cause: str) -> None:
+        """Note a request that has failed. `plugins.web.doubts` decides at the end whether the page needed it."""
+        text = f"the browser could not load all that pages such as {self._document.url} ask for: {failure}"
+        self._browser.report_once(cause, as_note(text))
+        if len(self._unloaded) >= MAX_UNLOADED:
+            return
+        if self._is_own(url) and (kind == "script" or kind in _DATA_KINDS):
+            self._unloaded[failure[:200]] = None
+        # Other hosts are mostly trackers. Only further pages can show that, and a target often has none.
+        elif kind in _DATA_KINDS and not self._browser.is_target:
+            self._unloaded[f"a request to {URL(url, encoded=True).raw_host} fails"] = None
 
 
 def _find_frame_url(frame: "Frame | None") -> str | None:

@@ -75,13 +75,14 @@ class SiteRequest(msgspec.Struct, frozen=True):
 
 
 class SiteResponse(NamedTuple):
-    """A response with a status below 500. Bound secrets are masked in its body."""
+    """A response with a status below 500. Bound secrets are masked in its body. `unloaded`: as in `WebPage`."""
 
     url: str
     status: int
     headers: "MultiMapping[str]"
     body: bytes = b""
     charset: str | None = None
+    unloaded: tuple[str, ...] = ()
 
     @property
     def is_html(self) -> bool:

@@ -14,6 +14,8 @@ A record always has the URL from which its content came. A redirect only adds it
 The items of a page are taken one by one, each with its detail page, and a batch may end between two of them. The page
 counts as visited only after the last. A finished shard is compared with the last published crawl; see
 `plugins.web.review`.
+
+A doubt that needs the whole crawl is reported before the last batch, so that a retry meets it again.
 """
 
 import asyncio
@@ -31,8 +33,9 @@ from cachetools import FIFOCache
 from collect_node._plugin.context import NO_CACHE
 from collect_node._plugin.data import SelectorMatches
 from collect_node._plugin.faults import Fault
-from collect_node._plugin.notices import as_warning
-from collect_node._plugin.remedies import SET_KEY, SetOption
+from collect_node._plugin.notices import as_note, as_warning
+from collect_node._plugin.outcomes import KEY_COLLISION, Doubt
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -56,6 +59,7 @@ from plugins.http.cached import VALIDATOR_TTL
 from plugins.http.redirects import MAX_REDIRECTS, build_loop_error
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.shared.records.added_fields import add_fields
+from plugins.web.doubts import ALL_VALUES, list_filled_names
 from plugins.web.extraction import Item
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
 from plugins.web.history import CrawlHistory
@@ -178,10 +182,13 @@ class CrawlSource(Source[CrawlOptions], VisitsSites):
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         site, dot, stream = context.shard.key.partition(".")
         own = msgspec.structs.replace(self.context, options=self.options.select_stream(self._streams[dot + stream]))
-        async with contextlib.aclosing(PageFetcher(own, self._seeds[site], is_preview=context.is_preview)) as visitor:
+        is_target = self._list_servers is not None
+        visitor = PageFetcher(own, self._seeds[site], is_preview=context.is_preview, is_target=is_target)
+        async with contextlib.aclosing(visitor):
             visitor.client.crawls = len(self._streams)
             if self._list_servers is None:
-                crawl = _Crawl(own, self._seeds[site], visitor, has_other_sites=len(self._seeds) > 1)
+                others = [other + dot + stream for other in self._seeds if other != site]
+                crawl = _Crawl(own, self._seeds[site], visitor, other_shards=others)
             else:
                 visitor.client.servers = self._list_servers
                 crawl = _TargetCrawl(own, self._seeds[site], visitor)
@@ -248,17 +255,17 @@ class _PendingBatch(msgspec.Struct):
 
 
 class _Crawl:
-    """The crawl of one shard. `has_other_sites`: the task has further shards."""
+    """The crawl of one shard. `other_shards`: the keys of the shards that read the task's other sites."""
 
     def __init__(
-        self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher, *, has_other_sites: bool = False
+        self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher, *, other_shards: Sequence[str] = ()
     ) -> None:
         options: CrawlOptions = context.options
         self._context = context
         self._options = options
         self._cache = context.cache
         self._seeds = seeds
-        self._has_other_sites = has_other_sites
+        self._other_shards = other_shards
         self._working_url = ""
         """A page that this attempt has read."""
         self._outage: Retryable | None = None
@@ -267,6 +274,7 @@ class _Crawl:
 
         self._frontier = Frontier(context.cache)
         self._visitor = visitor
+        self._doubts = visitor.doubts
         self._visits: deque[_Visit] = deque()
         self._redirects: dict[str, list[str]] = {}
         self._originals: dict[str, CrawlResult] = {}
@@ -300,6 +308,9 @@ class _Crawl:
             while self._visits or self._frontier.waiting:
                 before = self._frontier.visited, len(self._frontier.items)
                 failure = await self._fill_batch(context)
+                if not (failure or self._visits or self._frontier.waiting):
+                    self._doubts.check_rendered_pages(self._frontier.results, self._visitor.extractor)
+                    await self._check_selectors()
                 if (self._frontier.visited, len(self._frontier.items)) != before:
                     batch = await self._flush_batch(position)
                     position = batch.end
@@ -323,6 +334,13 @@ class _Crawl:
             yield batch
         await self._history.save_crawl(position)
 
+    async def _check_selectors(self) -> None:
+        try:
+            await self._doubts.check_selectors(self._frontier, self._history, self._visitor.extractor)
+        except Doubt:
+            await self._review_crawl()  # a captcha or a login page has no match either, and its error says more
+            raise
+
     async def _review_crawl(self) -> list[str]:
         """Return the keys of the deleted items. Raises Permanent if the crawl must not be published."""
         review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
@@ -332,16 +350,17 @@ class _Crawl:
         """Warn if the crawl never left its first pages. It looks complete, even if `follow` is only misspelt."""
         options = self._options
         has_only_seeds = len(self._frontier.known) == len(self._seeds)
-        could_go_on = options.depth is None and len(self._seeds) < options.max_pages
+        could_go_on = options.depth is None and len(self._seeds) < options.page_limit
         if options.follow and has_only_seeds and could_go_on:
             self._context.report(
                 as_warning(f"follow = {options.follow} matches no new link, so only the pages in urls were read")
             )
 
     async def _restore_state(self, context: CollectContext) -> None:
-        self._history = CrawlHistory(self._cache, context)
+        self._history = CrawlHistory(self._cache, context, self._other_shards)
         incremental = context.request.mode == "incremental"
         await self._history.load(self._scope)
+        self._check_history(context)
         if incremental and self._history.edited:
             self._history.items.clear()  # the sink needs every record again, and the keys may be different ones
         if incremental:
@@ -351,8 +370,19 @@ class _Crawl:
         )
         if context.resume is not None:
             await self._frontier.restore_position(context.resume)
+            self._recount_barren_pages()
         for url in self._seeds:
             self._frontier.add(url, 0)
+
+    def _check_history(self, context: CollectContext) -> None:
+        self._doubts.check_history(self._history, context)
+
+    def _recount_barren_pages(self) -> None:
+        """Restore the counts of an earlier attempt, so that this one ends an endless list at the same page."""
+        filled = {state.page for state in self._frontier.items.values()} if has_items(self._options) else set()
+        for url, result in self._frontier.results.items():
+            if result.kind in RECORDED_KINDS:
+                self._detect_endless_list(url, result, is_filled=url in filled)
 
     async def _fill_batch(self, context: CollectContext) -> CollectError | None:
         """Take pages and their items until a batch is due, or until an error ends the attempt."""
@@ -466,14 +496,18 @@ class _Crawl:
             self._pending.unsent.append(record)
 
     def _drop_repeated_item(self, key: str, *, differs: bool) -> None:
-        reason = "an earlier item has the same key" + (", but other values" if differs else "")
-        self._pending.dropped.append(Dropped(reason, example=key, expected=True))
-        if differs:
-            stream = f"{self._options.stream}: " if self._options.stream else ""
-            self._context.report(
-                as_warning(
-                    f"{stream}items were left out that have the same {', '.join(choose_key(self._options))} as an "
-                    f"earlier one, but other values; to keep them, {SET_KEY} to fields that tell them apart"
+        """Leave out an item whose key is taken. Only a key that the task states may leave out other values."""
+        if not differs:
+            self._doubts.report(as_note("items that the site lists several times were stored once"))
+        elif self._options.key:
+            reason = "an earlier item has the same key, but other values"
+            self._pending.dropped.append(Dropped(reason, example=key, expected=True))
+        else:
+            (url,) = msgspec.json.decode(key)
+            self._doubts.report(
+                KEY_COLLISION.attach(
+                    f"items with different values share the detail page {url}, which is their default key",
+                    "set key in the source to the fields that tell them apart",
                 )
             )
 
@@ -568,7 +602,7 @@ class _Crawl:
         earlier = self._history.results
         had_pages = earlier is None or any(was_url_read(earlier, url) for url in earlier)
         has_pages = self._working_url or any(map(self._frontier.has_record, self._frontier.results))
-        if had_pages or has_pages or not self._has_other_sites:
+        if had_pages or has_pages or not self._other_shards:
             raise error
         self._outage = Retryable(f"gave up, because the site fails for all pages: {error}", code=error.code)
         return error
@@ -701,15 +735,17 @@ class _Crawl:
         for url in links:
             if url not in frontier.known and within(url):
                 if endless and _NUMBER.sub("0", url) == endless:
-                    self._pending.dropped.append(Dropped("links of an endless list", example=url, expected=True))
-                    self._context.report(
-                        as_warning(
-                            f"a list was not followed further after {MAX_BARREN_PAGES} pages without new items; "
-                            "if it goes on, add a later page to urls"
-                        )
+                    self._doubts.report_limit(
+                        f"a list goes on at {url} after {MAX_BARREN_PAGES} pages without new items",
+                        "set depth in the source to the number of pages to follow",
                     )
                     continue
-                if len(frontier.known) >= options.max_pages:
+                if len(frontier.known) >= options.page_limit:
+                    if options.max_pages is None:
+                        self._doubts.report_limit(
+                            f"{get_site(self._seeds[0])} has more than {options.page_limit:,} URLs",
+                            "set max_pages, or narrow the crawl with follow or exclude",
+                        )
                     self._pending.dropped.append(Dropped("links beyond max_pages", example=url))
                     return
                 frontier.add(url, depth)
@@ -726,7 +762,11 @@ class _Crawl:
     def _add_page(self, visit: _Visit, page: WebPage) -> None:
         """Follow the links of a page, and queue its items."""
         result = _summarize_page(page)
-        self._follow_links(visit, page, endless=self._detect_endless_list(visit.url, page, result))
+        if page.unloaded and self._has_served_for_links(visit.url, page):
+            result = msgspec.structs.replace(result, filled=(ALL_VALUES,))
+        self._follow_links(
+            visit, page, endless=self._detect_endless_list(visit.url, result, is_filled=bool(page.items))
+        )
         items = page.items if self._visitor.extractor.is_stored(visit.url) else None
         if items is not None and not has_items(self._options):
             links = {"links": page.links} if self._options.links else {}
@@ -736,11 +776,18 @@ class _Crawl:
         self._entries += (_ItemEntry(visit.url, visit.depth, item, repeats) for item in items or ())
         self._entries.append((visit.url, result))
 
-    def _detect_endless_list(self, url: str, page: WebPage, result: CrawlResult) -> str:
+    def _has_served_for_links(self, url: str, page: WebPage) -> bool:
+        """Check whether a page that gives no rows leads to some that do. It may also belong to another stream."""
+        is_stored = self._visitor.extractor.is_stored
+        return not is_stored(url) and (self._visitor.client.crawls > 1 or any(map(is_stored, page.links)))
+
+    def _detect_endless_list(self, url: str, result: CrawlResult, *, is_filled: bool) -> str:
         """Return the URL without its numbers if such pages once had items, and have long had no new ones; else ""."""
+        if self._options.depth is not None:  # the task states where a list ends
+            return ""
         shape = _NUMBER.sub("0", url)
         digest = result.detail.partition(":")[2]
-        if page.items and digest not in self._lists[shape]:
+        if is_filled and digest not in self._lists[shape]:
             self._lists[shape].add(digest)
             self._barren[shape] = 0
         elif shape in self._lists:
@@ -863,8 +910,14 @@ class _TargetCrawl(_Crawl):
     def _warn_of_unused_follow(self) -> None:
         """Among many sites, some have no such link."""
 
-    async def _review_crawl(self) -> list[str]:
+    def _check_history(self, context: CollectContext) -> None:
+        """A target is read whole in every run."""
+
+    async def _check_selectors(self) -> None:
         """A selector that finds nothing in one page is no fault. The node judges it by the whole list."""
+
+    async def _review_crawl(self) -> list[str]:
+        """A target has no earlier crawl to compare with."""
         return []
 
 
@@ -894,7 +947,12 @@ def _summarize_page(page: WebPage) -> CrawlResult:
     fields = {name: value for name, value in page.fields.items() if name != "title"}
     if page.items or page.detail:
         fields = {"items": page.items, "detail": page.detail}
-    return CrawlResult("login" if page.login else "page", f"{hash_value(page.fields['title'])}:{hash_value(fields)}")
+    return CrawlResult(
+        "login" if page.login else "page",
+        f"{hash_value(page.fields['title'])}:{hash_value(fields)}",
+        unloaded=page.unloaded,
+        filled=list_filled_names(page) if page.unloaded else (),
+    )
 
 
 def _is_duplicate_page(url: str, page: WebPage, canonical: str, original: CrawlResult) -> bool:

@@ -21,6 +21,8 @@ import msgspec
 
 from collect_node._plugin.errors import PROXY_FAILED
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import ERROR_DOWNLOAD
+from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
@@ -29,6 +31,7 @@ from plugins.http.cached import build_conditional_headers, update_conditional_he
 from plugins.http.request import HttpRequest
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
+from plugins.web.error_pages import explain_error_page
 from plugins.web.login import LoginSession
 from plugins.web.options import Download
 from plugins.web.urls import normalize_url
@@ -87,7 +90,13 @@ class Downloader:
         self._paths: dict[str, str | None] = {}
         self.expected_urls = set[str]()
         """Files that records link to. The crawl does not also request them as pages."""
-        self._has_warned = False
+        self._own_pages: dict[str, bool] = {}
+        """The URLs in the field `url`, and whether each is a start URL. Links and items lead to pages on purpose."""
+        self._linked_pages: dict[str, str] = {}
+        """A digest -> the first download of another field that is a web page with this content."""
+        self._file_folders = set[str]()
+        """The URLs of the folders from which real files have come."""
+        self._has_accepted_pages = False
         self._has_unchecked_file = False
 
     def expect_files(self, records: Iterable[Record]) -> None:
@@ -101,6 +110,7 @@ class Downloader:
         """
         cells = [(record, name) for record in records for name in self._options.fields if name in record]
         urls = list(dict.fromkeys(url for record, name in cells for url in _list_urls(record[name])))
+        self._note_own_pages(records)
         rejected = await self._download_files(urls, only_stored=False)
         for record, name in cells:
             paths = [self._paths[url] for url in _list_urls(record[name])]
@@ -110,11 +120,18 @@ class Downloader:
     async def update_files(self, records: Sequence[Record]) -> None:
         """Replace the stored files of these records if they have changed. Raises like `add_files`."""
         urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
+        self._note_own_pages(records)
         await self._download_files(list(dict.fromkeys(filter(normalize_url, urls))), only_stored=True)
 
     def close(self) -> None:
         if self._store is not None:
             self._store.close()
+
+    def _note_own_pages(self, records: Sequence[Record]) -> None:
+        if "url" in self._options.fields:
+            self._own_pages = {
+                url: record.get("depth") == 0 for record in records for url in _list_urls(record.get("url"))
+            }
 
     async def _download_files(self, urls: Sequence[str], *, only_stored: bool) -> list[Rejected]:
         if self._store is None and urls:
@@ -123,9 +140,14 @@ class Downloader:
         new_urls = [url for url in urls if url not in self._paths]
         downloads = [asyncio.create_task(self._download_file(url, only_stored=only_stored)) for url in new_urls]
         try:
-            return [letter for letter in await asyncio.gather(*downloads) if letter is not None]
+            letters = await asyncio.gather(*downloads)
         finally:
             await cancel_and_wait(*downloads)
+
+        for url in self._linked_pages.values():
+            if _get_folder(url) in self._file_folders:
+                self._report_error_page(url, "the other downloads from there are files")
+        return [letter for letter in letters if letter is not None]
 
     async def _download_file(self, link: str, *, only_stored: bool) -> Rejected | None:
         """Store a file and note its path. Returns a dead letter if it fails and no earlier version is stored."""
@@ -161,6 +183,7 @@ class Downloader:
             if isinstance(response, CollectError):
                 return response
             if stored is not None and response.status == 304:
+                self._check_version(url, stored, response)
                 conditions = update_conditional_headers(stored.conditions, response.headers)
                 if conditions != stored.conditions:
                     confirmed = msgspec.structs.replace(stored, conditions=conditions)
@@ -169,10 +192,31 @@ class Downloader:
             file.seek(0)
             digest = await asyncio.to_thread(hashlib.file_digest, file, "sha256")
             version = _FileVersion(digest.hexdigest(), build_conditional_headers(response.headers), bool(response.body))
+            self._check_version(url, version, response)
             if version != stored:
                 await self._call_store(_store_version, self._store, name, file, version, stored)
         self._client.context.metrics.count("downloads")
         return None
+
+    def _check_version(self, url: str, version: _FileVersion, response: SiteResponse) -> None:
+        """Raise Doubt if there is evidence that a download is an error page. A task may also store pages on purpose."""
+        if not version.is_page:
+            self._file_folders.add(_get_folder(url))
+            return
+        if url.partition("?")[0].lower().endswith((".htm", ".html")) or not self._own_pages.get(url, True):
+            return
+
+        if reason := explain_error_page(url, response.body, response.charset):
+            self._report_error_page(url, reason)
+        elif url not in self._own_pages and (first := self._linked_pages.setdefault(version.digest, url)) != url:
+            self._report_error_page(url, f"{first} gives the same page")
+
+    def _report_error_page(self, url: str, reason: str) -> None:
+        if not self._has_accepted_pages:
+            problem = f"the download {url} is a web page, and {reason}"
+            remedy = f"check the selector, login and headers, and crawl again {Phrase('new-run')}"
+            self._client.context.report(ERROR_DOWNLOAD.attach(problem, remedy))
+            self._has_accepted_pages = True
 
     async def _call_store(self, call: Any, *arguments: Any) -> Any:
         with translate_disk_errors(self._options.path):
@@ -219,11 +263,6 @@ class Downloader:
         was_file = stored and stored.digest and not stored.is_page
         if response.body and (has_file_suffix(url) or was_file):
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
-        if response.body and not path.endswith((".htm", ".html")) and not (stored or self._has_warned):
-            self._has_warned = True
-            self._client.context.report(
-                as_warning(f"downloads such as {url} are web pages, perhaps with an error message")
-            )
         return response
 
     async def _copy_body(
@@ -254,6 +293,10 @@ def _list_urls(value: Any) -> list[str]:
     """Return the links in a field, normalized if they are URLs. Links to two pages of a file name one file."""
     links = (str(item) for item in (value if isinstance(value, list) else [value]) if item)
     return [normalize_url(link) or link for link in links]
+
+
+def _get_folder(url: str) -> str:
+    return url.partition("?")[0].rstrip("/").rpartition("/")[0]
 
 
 def _name_version_file(name: str) -> str:

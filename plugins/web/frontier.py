@@ -31,7 +31,7 @@ RECORDED_KINDS = ("page", "login")
 """The kinds of results that were read as pages."""
 
 
-class CrawlResult(msgspec.Struct, frozen=True, array_like=True):
+class CrawlResult(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What a crawl found at a URL. `sitemap`: a sitemap index names the URL. `detail` depends on `kind`:
 
     page, login       a digest of the title, a colon, and a digest of the other fields. A login has a password field
@@ -39,11 +39,15 @@ class CrawlResult(msgspec.Struct, frozen=True, array_like=True):
     duplicate         the canonical URL, which has the record
     gone, failed      the reason
     sitemap, waiting  nothing. Only a URL with `sitemap` has a result while it is waiting
+
+    `unloaded`: the requests of a rendered page that have failed. `filled`: the values that such a page has anyway.
     """
 
     kind: Literal["page", "login", "moved", "redirect", "duplicate", "gone", "failed", "sitemap", "waiting"]
     detail: str = ""
     sitemap: bool = False
+    unloaded: tuple[str, ...] = ()
+    filled: tuple[str, ...] = ()
 
 
 class ItemState(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

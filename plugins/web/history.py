@@ -8,13 +8,14 @@ An incremental crawl that fails may have changed a sink that upserts. So it logs
 them, and the next crawl treats these items as changed, even if the site has reverted them.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
 from collect_node._plugin.context import Cache
 from collect_node.plugin import CollectContext, Position, Retryable
 from plugins.web.frontier import SEGMENT_ENTRIES, SEGMENT_TTL, CrawlResult, Frontier, ItemState
+from plugins.web.items import hash_value
 from plugins.web.urls import CrawlScope
 
 
@@ -28,11 +29,14 @@ class CrawlHistory:
 
     """
 
-    def __init__(self, cache: Cache, context: CollectContext) -> None:
+    def __init__(self, cache: Cache, context: CollectContext, other_shards: Sequence[str] = ()) -> None:
+        """`other_shards`: the keys of the shards that collect the same stream from other sites."""
         shard = context.shard
         request = context.request
         self._cache = cache
         self._shard = shard.key
+        self._other_shards = other_shards
+        self._matches_name = f"{request.task} {shard.key.partition('.')[2]} matched"
         self._name: str | None
         self._last: str | list[Position] | None
         self._name, self._last = shard.end or (None, None)
@@ -100,6 +104,44 @@ class CrawlHistory:
     @property
     def _log_key(self) -> str:
         return f"{self._log_name} {self._shard} sent {self._log_length}"
+
+    async def share_matches(self, selectors: Sequence[str], matched: set[str], *, has_pages: bool) -> set[str] | None:
+        """Store which selectors have matched on this site, and return those that are known to match anywhere.
+
+        Each shard writes before it reads. So the last one to finish, at least, sees the matches of all the others.
+
+        Returns:
+            None if another site is still being read, or if no site has a page.
+
+        """
+        keys = {f"{self._matches_name} {hash_value(text)}": text for text in selectors}
+        await self._mark_keys([key for key, text in keys.items() if text in matched])
+        finished = f"{self._name} {hash_value(selectors)} finished"
+        if self._other_shards:
+            entry = {f"{finished} {self._shard}": msgspec.json.encode(has_pages)}
+            await self._cache.put("frontier", entry, ttl=SEGMENT_TTL, durable=True)
+        if matched.issuperset(selectors):
+            return matched
+
+        others = await self._read_values([f"{finished} {shard}" for shard in self._other_shards])
+        if len(others) < len(self._other_shards) or not (has_pages or any(others.values())):
+            return None
+
+        # After a reset or an edit, the matches of earlier runs say nothing about the pages that are read now.
+        continues = isinstance(self._last, str)
+        crawls = await self._read_values([key for key, text in keys.items() if text not in matched])
+        known = [key for key, crawl in crawls.items() if continues or crawl == self._name]
+        await self._mark_keys(known)  # so that they do not expire
+        return matched | {keys[key] for key in known}
+
+    async def _mark_keys(self, keys: Collection[str]) -> None:
+        if keys:
+            entries = dict.fromkeys(keys, msgspec.json.encode(self._name))
+            await self._cache.put("frontier", entries, ttl=SEGMENT_TTL, durable=True)
+
+    async def _read_values(self, keys: Sequence[str]) -> dict[str, object]:
+        stored = await self._cache.get("frontier", keys, durable=True) if keys else {}
+        return {key: msgspec.json.decode(value) for key, value in stored.items()}
 
     async def save_crawl(self, position: Position) -> None:
         entry = {f"{self._name} {self._shard}": msgspec.json.encode(position)}

@@ -87,6 +87,7 @@ class ItemRecorder:
         self._implied = {"url"} if self._has_items else {"url", "depth", "title", "links"}
         self._implied -= self._selectors.keys()
         """The fields that no selector gives."""
+        self._overridden = extractor.detail_fields.keys() - {"url"}
 
         named = {name: selector.type for name, selector in self._selectors.items() if selector.type} | options.types
         # JSON-LD prescribes a decimal point, so a number such as 1.299 is not ambiguous there.
@@ -143,7 +144,7 @@ class ItemRecorder:
         """Check whether an item has other values than the one that was recorded with its key."""
         state = self._frontier.items[key]
         if self._options.detail:
-            return state.listed != self._digest_record(item.fields, page)
+            return state.listed != self._digest_listed_fields(item, page)
         return bool(self._key) and state.digest not in ("", self._digest_record(record, page))
 
     def add_item(
@@ -158,7 +159,7 @@ class ItemRecorder:
             digest,
             sys.intern("\t".join(filled)),
             item.link or "",
-            listed=self._digest_record(item.fields, page) if self._options.detail else "",
+            listed=self._digest_listed_fields(item, page) if self._options.detail else "",
         )
 
         try:
@@ -232,6 +233,10 @@ class ItemRecorder:
             del content["url"]
         return hashlib.blake2b(_encode_sorted(content), digest_size=8).hexdigest()
 
+    def _digest_listed_fields(self, item: Item, page: str) -> str:
+        """Digest the fields of an item that its detail page does not override."""
+        return self._digest_record({name: item.fields[name] for name in item.fields.keys() - self._overridden}, page)
+
     def _convert_record(self, record: Record) -> Record:
         converted = record.copy()
         for name in self._types:
@@ -300,12 +305,12 @@ class ItemRecorder:
         example = self._last_rejection or new[-1].link or new[-1].page
         return f"{len(new):,} of {len(new) + has:,} items have become dead letters, for example {example}"
 
-    def list_empty_fields(self) -> list[str]:
-        """Name the fields that have no value in any item."""
+    def list_unused_types(self) -> list[str]:
+        """Name the entries of `types` for which no item has a value, and which have no selector."""
         items = self._frontier.items.values()
         counts = _count_values(items)
-        names = [*self._selectors, *self._options.types] if items else []
-        return [name for name in dict.fromkeys(names) if not (counts[name] or name in self._optional | self._implied)]
+        names = self._options.types if items else {}
+        return [name for name in names if not (counts[name] or name in self._selectors or name in self._implied)]
 
 
 def _choose_rejection_code(item: Item, key: str) -> str:

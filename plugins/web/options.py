@@ -29,6 +29,8 @@ from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
+DEFAULT_MAX_PAGES = 100_000
+
 _Store = Annotated[
     list[str], about("Only pages whose path and query match give rows. `*` matches any text.", ["/products/*"])
 ]
@@ -164,7 +166,10 @@ class CrawlOptions(PluginOptions, kw_only=True):
         Annotated[int, msgspec.Meta(ge=0)] | None,
         about("Follow at most this many links in a row. 0: only `urls` and the pages of sitemaps.", 2),
     ] = None
-    max_pages: Annotated[int, about("The most URLs to visit for each site.", 1000, ge=1)] = 100_000
+    max_pages: Annotated[
+        Annotated[int, msgspec.Meta(ge=1)] | None,
+        about("The most URLs to visit for each site. Without it, a crawl does not succeed beyond 100,000.", 1000),
+    ] = None
     max_lost_pages: Annotated[
         int,
         about(
@@ -228,6 +233,10 @@ class CrawlOptions(PluginOptions, kw_only=True):
             self._check_download_fields()
         if self.report_deleted and not all(map(choose_key, self.streams.values() or [self])):
             raise InvalidOption("report_deleted", "needs the fields that identify an item", remedy='key = ["name"]')
+
+    @property
+    def page_limit(self) -> int:
+        return self.max_pages or DEFAULT_MAX_PAGES
 
     def _check_download_fields(self) -> None:
         if self.download is None:

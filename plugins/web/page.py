@@ -42,6 +42,7 @@ class WebPage(msgspec.Struct, array_like=True):
     `detail`: its fields as the detail page of an item. `followed`: selector in `follow` -> the links that it finds.
     `duplicate_keys`: the JSON-LD scripts in which an object repeats a key.
     `robots_header`: the rules for this crawler in the header X-Robots-Tag, which `noindex` and `nofollow` include.
+    `unloaded`: describes the requests of its scripts that have failed.
     """
 
     kind: Literal["html", "redirect", "sitemap", "index", "file"]
@@ -58,6 +59,7 @@ class WebPage(msgspec.Struct, array_like=True):
     followed: dict[str, list[str]] = {}
     duplicate_keys: int = 0
     robots_header: str = ""
+    unloaded: tuple[str, ...] = ()
 
 
 def extract_html_page(url: str, body: bytes, charset: str | None, extractor: Extractor | None = None) -> WebPage:

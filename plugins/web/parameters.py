@@ -10,6 +10,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
+from collect_node._plugin.notices import NoticeText, as_warning
 from plugins.web.options import CrawlOptions
 
 _SESSION_NAME = "sid|sess|session|sess(?:ion)?[_-]?(?:id|key|token)"
@@ -21,13 +22,13 @@ _SHORT_NUMBER = re.compile(r"\d{0,9}")
 class ParameterFilter:
     """Removes session and tracking parameters from links.
 
-    `warn` gets a text for each name that is taken for a session.
+    `report` gets a warning for each name that is taken for a session.
     """
 
-    def __init__(self, options: CrawlOptions, warn: Callable[[str], None]) -> None:
+    def __init__(self, options: CrawlOptions, report: Callable[[NoticeText], None]) -> None:
         self._ignored = options.ignore_parameters
         self._kept = options.keep_parameters
-        self._warn = warn
+        self._report = report
         given = (re.escape(name).replace(r"\*", r"[^=&\s]{0,64}") for name in self._ignored)
         self._find_name = re.compile(f"[?&;](?:{'|'.join([_SESSION_NAME, *given])})=".encode(), re.IGNORECASE).search
 
@@ -65,9 +66,11 @@ class ParameterFilter:
 
         sessions = {name for name, _ in values} - content
         for name in sorted(sessions):
-            self._warn(
-                f"the parameter {name} was removed from links as a session id; confirm that with ignore_parameters = "
-                f'["{name}"], or prevent it with keep_parameters = ["{name}"]'
+            self._report(
+                as_warning(
+                    f"the parameter {name} was removed from links as a session id; confirm that with "
+                    f'ignore_parameters = ["{name}"], or prevent it with keep_parameters = ["{name}"]'
+                )
             )
         return ignored | sessions
 

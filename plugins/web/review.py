@@ -51,7 +51,7 @@ class CrawlReview:
         self._options: CrawlOptions = context.options
         self._recorder = recorder
         self._vanished = recorder.list_vanished_items()
-        self._is_cut_off = len(frontier.known) >= self._options.max_pages
+        self._is_cut_off = len(frontier.known) >= self._options.page_limit
         self._selector = describe_item_selector(visitor.extractor)
 
     async def find_deleted_items(self, seeds: Sequence[str]) -> list[str]:
@@ -67,7 +67,7 @@ class CrawlReview:
         if problem:
             await self._refuse_result(
                 f"{problem}. The last result stays. Correct the task with the help of {_PREVIEW}. If the site is "
-                f"right, use {Phrase('reset-state')}, or give the field `optional = true`",
+                f"right, use {Phrase('reset-state')}; a field that no item has any more needs `optional = true`",
                 "selector",
             )
 
@@ -81,7 +81,7 @@ class CrawlReview:
                 f"for example {url}: {reason}. Crawl again {Phrase('new-run')}. {suggest_smaller_result()}",
                 "lost-pages",
             )
-        self._warn_of_empty_selectors()
+        self._warn_of_unused_types()
 
         if losses.count or self._is_cut_off:  # any vanished item may be on a page that was not read
             uncertain |= self._vanished.keys()
@@ -130,18 +130,11 @@ class CrawlReview:
             return f"store = {self._options.store}"
         return f"the selector {self._selector.name} = {self._selector.selector!r}"
 
-    def _warn_of_empty_selectors(self) -> None:
-        stream = f"{self._options.stream}: " if self._options.stream else ""
-        if not self._frontier.items and (self._selector or self._options.store):
-            pages = format_count(len(self._frontier.results), "page")
+    def _warn_of_unused_types(self) -> None:
+        if names := self._recorder.list_unused_types():
+            stream = f"{self._options.stream}: " if self._options.stream else ""
             self._context.report(
-                as_warning(f"{stream}{self._describe_selector()} finds nothing in {pages}; see {_PREVIEW}")
-            )
-        if names := self._recorder.list_empty_fields():
-            self._context.report(as_warning(f"{stream}no row has a value for {', '.join(names)}; see {_PREVIEW}"))
-        if self._history.results is None and self._recorder.is_incremental:
-            self._context.report(
-                as_warning(f"{stream}the last crawl is no longer known, so every item was collected again")
+                as_warning(f"{stream}types names {', '.join(names)}, which no row has; see {_PREVIEW}")
             )
 
     async def _count_lost_pages(self, seeds: Sequence[str]) -> CrawlLosses:

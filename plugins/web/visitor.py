@@ -22,6 +22,7 @@ from plugins.shared.text.decoding import UTF8, find_label
 from plugins.shared.text.report import EncodingReport
 from plugins.web.browser import Browser
 from plugins.web.client import FORBIDDEN_REASON, SiteClient, SiteRequest, SiteResponse
+from plugins.web.doubts import CrawlDoubts
 from plugins.web.downloads import Downloader, has_file_suffix
 from plugins.web.extraction import Extractor
 from plugins.web.login import LoginSession
@@ -61,14 +62,20 @@ VisitOutcome = WebPage | Dropped | CollectError
 
 
 class PageFetcher:
-    """The pages and files of one shard. `seeds`: only their servers get the headers of the task. Call `aclose`."""
+    """The pages and files of one shard. `seeds`: only their servers get the headers of the task. Call `aclose`.
 
-    def __init__(self, context: PluginContext, seeds: Sequence[str], *, is_preview: bool = False) -> None:
+    `is_target`: the shard is one target of a list.
+    """
+
+    def __init__(
+        self, context: PluginContext, seeds: Sequence[str], *, is_preview: bool = False, is_target: bool = False
+    ) -> None:
         self._context = context
         self.client = SiteClient(context, seeds)
         self._options: CrawlOptions = context.options
         options = self._options
-        self._browser = Browser(self.client) if options.render else None
+        self.doubts = CrawlDoubts(context, is_preview=is_preview)
+        self._browser = Browser(self.client, is_target=is_target) if options.render else None
         self._rendered = CrawlScope(["*"], options.render if isinstance(options.render, list) else [], [])
         self._tabs = asyncio.Semaphore(min(MAX_TABS, options.concurrency))
         self._session = LoginSession(self.client, options.login, seeds[0], self._browser) if options.login else None
@@ -78,7 +85,7 @@ class PageFetcher:
         self._stores_start_files = bool(
             options.download and "url" in options.download.fields and not has_items(options)
         )
-        self._parameters = ParameterFilter(options, context.warn)
+        self._parameters = ParameterFilter(options, context.report)
         self.extractor = Extractor(options)
         if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
             context.report(as_warning(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}"))
@@ -240,6 +247,7 @@ class PageFetcher:
 
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)
         if page.kind == "html":
+            page.unloaded = response.unloaded
             page.robots_header = self._read_robots_header(response)
             apply_robots_rules(page, page.robots_header)
         return page

@@ -110,5 +110,8 @@ async def test_streams_are_incremental_and_survive_a_new_layout(tmp_path: Path) 
         del shop.products[5]
         async with node.open_client() as client:
             await client.request("DELETE", "/v1/tasks/t/state?yes=true", dict)
+        assert "unmatched-selector" in str((await run_again(node, "t")).reason)
+        assert query_rows(mesh, counts)[0][:2] == (11, 11)
+        shop.rewrite = lambda text: text if "SKU-00004" in text else text.replace('"price"', '"cost"')
         assert (await run_again(node, "t")).state == "succeeded"
-        assert query_rows(mesh, counts) == [(0, 10, 10)]
+        assert query_rows(mesh, counts) == [(1, 10, 10)]

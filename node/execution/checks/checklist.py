@@ -23,7 +23,7 @@ async def _check_one_result(run: FinishedRun) -> None:
 
         await failed_targets.refuse_doubted_targets(run)
         await failed_targets.refuse_many_failed_targets(run)
-        selectors.warn_of_unmatched_selectors(run)
+        selectors.check_selectors(run)
 
 
 BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (

@@ -16,9 +16,8 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
 from node.execution.checks.shared_names import read_first_records
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.job_info import JobInfo, get_task_source
+from node.execution.host.job_info import get_task_source, replaces_rows
 from node.execution.host.plugins import JobPlugins
-from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.catalog.registry import PluginRegistry
 from plugins.files.stores.inputs import NoMatchingFile
@@ -99,14 +98,3 @@ async def would_lose_rows(plugins: JobPlugins, index: int) -> bool:
         return had_records or bool(info.writes_to_buffer and job.past and job.past.accept_sink)
     content = await plugins.read_sink_content(index)
     return content.has_records and (replaces or content.history.generation < job.generation)
-
-
-def replaces_rows(info: JobInfo, index: int) -> bool:
-    """Check whether the run removes the rows of this sink that it has not read.
-
-    That is so in the mode "replace", in a full run with `on_delete`, and in a full refresh of an incremental task.
-    """
-    table = info.spec.sink[index]
-    if not info.job.replaces or "replace" not in info.get_sink_traits(index).modes:
-        return False
-    return info.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)

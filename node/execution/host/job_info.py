@@ -419,6 +419,17 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 
 
+def replaces_rows(info: JobInfo, index: int) -> bool:
+    """Check whether the run removes the rows of this sink that it has not read.
+
+    That is so in the mode "replace", in a full run with `on_delete`, and in a full refresh of an incremental task.
+    """
+    table = info.spec.sink[index]
+    if not info.job.replaces or "replace" not in info.get_sink_traits(index).modes:
+        return False
+    return info.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
+
+
 def _fill_due_time(job: Job) -> Job:
     """Return the job with its due time in its spec. The jobs that are derived from it are not filled in again."""
     try:

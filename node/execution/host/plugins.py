@@ -43,7 +43,7 @@ from node.execution.host.change_rules import build_change_context, locate_change
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
-from node.execution.host.job_info import BufferStatus, JobInfo, read_job_info
+from node.execution.host.job_info import BufferStatus, JobInfo, read_job_info, replaces_rows
 from node.execution.host.notices import JobNotices
 from node.execution.host.outside_errors import shut_down_outside_plugin
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
@@ -335,6 +335,9 @@ class JobPlugins:
             context = replace_internal(context, hides_values=hides_values(self.info.task_spec))
         if TRAITS[self.info.source].is_api or is_download(self.info.spec.source):
             context = self._add_http_settings(context)
+        if plugin_class.compares_runs:
+            replaces = any(replaces_rows(self.info, index) for index in range(len(self.info.spec.sink)))
+            context = replace_internal(context, replaces_rows=replaces)
 
         limits = self.info.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.info.job.hints:

@@ -6,8 +6,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, Record, Rejected
-from node.execution.checks.empty_input import replaces_rows
-from node.execution.host.job_info import JobInfo
+from node.execution.host.job_info import JobInfo, replaces_rows
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
 from plugins.catalog.traits import TRAITS

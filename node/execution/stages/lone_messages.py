@@ -13,8 +13,7 @@ from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.outcomes import STRAY_ROW
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Batch, Comparable, Permanent, Record
-from node.execution.checks.empty_input import replaces_rows
-from node.execution.host.job_info import JobInfo
+from node.execution.host.job_info import JobInfo, replaces_rows
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
 from node.spec.streams import has_placeholder

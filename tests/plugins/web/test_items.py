@@ -1,5 +1,6 @@
 """Items, detail pages and incremental crawls, on the generated shop."""
 
+import contextlib
 from collections.abc import AsyncIterator, Callable
 from decimal import Decimal
 from pathlib import Path
@@ -9,6 +10,8 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
+from collect_node._plugin.context import replace_internal
+from collect_node._plugin.outcomes import Doubt
 from collect_node.plugin import Batch, CollectContext, CollectError, CollectRequest, Permanent, Record
 from collect_node.plugin.testing import FolderRoots, MemoryCache, make_context
 from plugins.shared.options.decoding import decode_options
@@ -43,6 +46,8 @@ class Crawler:
         self.batches: list[Batch] = []
         self.alerts: list[str] = []
         self.warnings: list[str] = []
+        self.replaces_rows = False
+        self.is_preview = False
 
     async def _raise_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)
@@ -52,6 +57,7 @@ class Crawler:
         self.runs, self.batches, self.source = self.runs + 1, [], CrawlSource()
         options = decode_options(CrawlOptions, {"urls": [self.shop.build_url()], **given})
         context = make_context(options, roots=FolderRoots(self.folder), http=self.shop.api.pool.get_session)
+        context = replace_internal(context, replaces_rows=self.replaces_rows)
         await self.source.initialize(
             replace(context, cache=self.cache, alert=self._raise_alert, warn=self.warnings.append)
         )
@@ -60,7 +66,9 @@ class Crawler:
             position, is_done = None, False
             while not is_done:
                 batches: Any = self.source.collect(
-                    CollectContext(request=request, shard=plan, resume=position, batch_records=3)
+                    CollectContext(
+                        request=request, shard=plan, resume=position, batch_records=3, is_preview=self.is_preview
+                    )
                 )
                 async for batch in batches:
                     assert batch.start == position != batch.end
@@ -283,11 +291,41 @@ async def test_a_file_that_changes_is_replaced(crawler: Crawler, mode: str, head
 
 
 async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
-    await crawler.crawl("full", **WAYS["details"] | {"fields": {"name": "h2", "cost": ".cost"}})
+    with pytest.raises(Doubt, match=r"the selector cost = '\.cost' finds nothing in any page"):
+        await crawler.crawl("full", **WAYS["details"] | {"fields": {"name": "h2", "cost": ".cost"}})
     found = {each.name: bool(each.hits) for each in crawler.source.list_selector_matches()}
     assert [name for name in found if not found[name]] == ["cost"]
     assert {"items", "detail.link", "detail.sku"} < found.keys()
-    assert crawler.warnings == ["no row has a value for cost; see `collect try`"]
+
+    crawler.is_preview = True
+    assert await crawler.crawl("full", **LISTS | {"fields": {"name": "h2", "cost": ".cost"}})
+    assert ["'.cost' finds nothing" in text for text in crawler.warnings] == [True]
+
+
+async def test_a_rare_field_that_has_matched_may_be_absent(crawler: Crawler) -> None:
+    for badge in ("<b>new</b>", "", ""):
+        serve_pages(crawler, f"<li><q>1</q>{badge}<li><q>2</q><li><q>3</q>".format)
+        assert len(await crawler.crawl("full", items="li", fields={"n": "q", "badge": "b"})) == 3
+    assert crawler.warnings == []
+
+
+async def test_a_selector_must_match_on_one_of_the_sites(crawler: Crawler) -> None:
+    async with serve_shop(0) as empty:
+        urls = [empty.build_url(), crawler.shop.build_url()]
+        with pytest.raises(Doubt, match=r"'\.products' finds nothing"):
+            await crawler.crawl("full", urls=urls, **LISTS | {"items": ".products"})
+        for order in (urls, urls[::-1]):
+            crawler.state = {}
+            assert len(await crawler.crawl("full", urls=order, **LISTS)) == 23
+    assert crawler.warnings == []
+
+
+async def test_a_forgotten_crawl_does_not_append_its_items_again(crawler: Crawler) -> None:
+    await crawler.crawl(**LISTS)
+    crawler.cache = MemoryCache()
+    with pytest.raises(Doubt, match="no longer known"):
+        await crawler.crawl(**LISTS)
+    assert crawler.records == []
 
 
 def serve_pages(crawler: Crawler, build: Callable[[str], str]) -> None:
@@ -336,8 +374,9 @@ async def test_items_that_share_a_detail_page_need_a_key(crawler: Crawler) -> No
     assert [(each["text"], each["author"]) for each in records] == [("0", "Ada"), ("1", "Ada"), ("2", "Ada")]
     assert (crawler.shop.requested_paths.count("/ada"), crawler.warnings) == (1, [])
     crawler.state = {}
-    assert len(await crawler.crawl("full", **options)) == 1
-    assert "the same url as an earlier one, but other values" in crawler.warnings[0]
+    with pytest.raises(Doubt, match=r"share the detail page .*/ada"):
+        await crawler.crawl("full", interrupts=True, **options)
+    assert (len(await crawler.crawl("full", key=["url"], **options)), crawler.warnings) == (1, [])
 
 
 async def test_the_home_page_is_no_detail_page(crawler: Crawler) -> None:
@@ -357,6 +396,41 @@ async def test_an_endless_list_ends(crawler: Crawler, after_end: str) -> None:
     assert len(await crawler.crawl(items="li", fields={"n": "li"}, max_pages=200)) == 41
     assert len(crawler.shop.requested_paths) < 80
     assert "30 pages without new items" in crawler.warnings[0]
+
+    crawler.state = {}
+    crawler.replaces_rows = True
+    with pytest.raises(Doubt, match=r"page=7[12] after 30 pages"):
+        await crawler.crawl("full", interrupts=True, items="li", fields={"n": "li"}, max_pages=200, concurrency=1)
+
+
+async def test_only_an_unstated_page_limit_is_reported(crawler: Crawler, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("plugins.web.options.DEFAULT_MAX_PAGES", 5)
+    await crawler.crawl("full", max_pages=5)
+    assert crawler.warnings == []
+    await crawler.crawl("full")
+    assert ["has more than 5 URLs" in text for text in crawler.warnings] == [True]
+    crawler.replaces_rows = True
+    with pytest.raises(Doubt, match="has more than 5 URLs"):
+        await crawler.crawl("full")
+
+
+@pytest.mark.parametrize(
+    ("pages", "reason"),
+    [
+        ({"/docs/1": "<title>Tea</title>", "/docs/2": "<title>Handling errors in tea making</title>"}, ""),
+        ({"/docs/1": "<title>Tea</title>", "/images/2": "a file"}, ""),
+        ({"/docs/1": "<title>Tea</title>", "/docs/2": "a file"}, "other downloads from there are files"),
+        ({"/docs/1": "<title>Shop</title>", "/docs/2": "<title>Shop</title>"}, "gives the same page"),
+        ({"/docs/1": "<h1>Your session has expired</h1>"}, "it says 'Your session"),
+        ({"/download?id=1": "<title>Shop</title>"}, "its address is that of a file"),
+    ],
+)
+async def test_a_download_may_be_a_page_but_no_error(crawler: Crawler, pages: dict[str, str], reason: str) -> None:
+    serve_pages(crawler, lambda path: pages.get(path) or "".join(f'<a href="{link}"></a>' for link in pages))
+    for _ in range(2):
+        with pytest.raises(Doubt, match=reason) if reason else contextlib.nullcontext():
+            await crawler.crawl("full", depth=0, fields={"a": ["a@href"]}, download={"fields": ["a"], "path": "files"})
+        assert (len(crawler.records), crawler.warnings) == (0 if reason else 1, [])
 
 
 async def test_a_regex_that_backtracks_fails_the_run(crawler: Crawler, monkeypatch: pytest.MonkeyPatch) -> None:

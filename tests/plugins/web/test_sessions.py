@@ -1,6 +1,7 @@
 """Cookies, logins, rendering and downloads, against the generated shop and a real Chromium."""
 
 import asyncio
+import contextlib
 import gzip
 import secrets
 from collections.abc import AsyncIterator, Callable
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
+from collect_node._plugin.outcomes import Doubt
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Record, Rejected
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.shared.options.decoding import OptionErrors, decode_options
@@ -19,7 +21,8 @@ from tests.page.browser import NEEDS_BROWSER
 from tests.plugins.web.shop import PASSWORD, USER, Shop, build_pdf, serve_shop
 from tests.support.plugin_contexts import change_context
 
-FIELDS = {"sku": ".sku", "stock": ".stock", "manual": "a.manual@href"}
+SELECTORS = {"sku": ".sku", "stock": ".stock", "manual": "a.manual@href"}
+FIELDS = {name: {"css": css, "optional": True} for name, css in SELECTORS.items()}
 
 
 class Crawl:
@@ -28,13 +31,16 @@ class Crawl:
     def __init__(self, shop: Shop, folder: Path = Path(), **context: Any) -> None:
         self.shop, self._context = shop, {"roots": FolderRoots(folder), **context}
         self.records, self.rejected, self.warnings = list[Record](), list[Rejected](), list[str]()
+        self.notes = list[str]()
 
     async def run(self, start: str = "/", **options: Any) -> "Crawl":
         decoded = decode_options(CrawlOptions, {"urls": [self.shop.build_url(start)], "fields": FIELDS, **options})
         context = make_context(decoded, http=self.shop.api.pool.get_session)
         source, request = CrawlSource(), CollectRequest(task="t", run="r")
         await source.initialize(
-            change_context(context, warn=self.warnings.append, budget=self.shop.api, **self._context)
+            change_context(
+                context, warn=self.warnings.append, note=self.notes.append, budget=self.shop.api, **self._context
+            )
         )
         for plan in await source.plan(request):
             async for batch in source.collect(CollectContext(request=request, shard=plan)):
@@ -299,6 +305,21 @@ async def test_late_incomplete_and_leaving_pages(shop: Shop) -> None:
 
 @NEEDS_BROWSER
 @pytest.mark.slow
+@pytest.mark.parametrize("refused", ["", "/api/stock/2"])
+async def test_a_failed_request_stops_only_if_its_pages_lack_values(shop: Shop, refused: str) -> None:
+    """`/api/me` fails on every page, also on the home page, which has none of the fields."""
+    shop.rewrite = lambda text: f"{text}<script>fetch('/api/me')</script>"
+    intercept_requests(shop, lambda request: web.Response(status=403) if request.path == refused else None)
+    urls = [shop.build_url(path) for path in ("/", "/products/1", "/products/2")]
+    crawl = Crawl(shop)
+    problem = "/products/2 has no stock, .*/api/stock/2 answers 403"
+    with pytest.raises(Doubt, match=problem) if refused else contextlib.nullcontext():
+        await crawl.run(urls=urls, depth=0, fields=SELECTORS, render=True, timeout=120)
+    assert [text for text in crawl.warnings if "sandbox" not in text] == []
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
 async def test_the_browser_logs_in_with_a_form_that_a_script_makes(shop: Shop) -> None:
     script = """<body><script>fetch('/login').then(answer => answer.text()).then(text => {
       document.body.innerHTML = text;
@@ -362,7 +383,7 @@ async def test_a_hostile_page_gets_nothing(shop: Shop, tmp_path: Path) -> None:
     udp.close()
     assert [(at["title"], at["sku"]) for at in crawl.records] == [("safe", ",".join(["rejected"] * len(targets)))]
     assert (contacts, "/cart" in shop.requested_paths) == ([], False)
-    assert all(any(word in text for text in crawl.warnings) for word in ("robots.txt", "127.0.0.2"))
+    assert all(any(word in text for text in crawl.notes) for word in ("robots.txt", "127.0.0.2"))
 
 
 async def test_a_public_page_may_not_use_a_private_address_that_the_node_may_use(shop: Shop, tmp_path: Path) -> None:
@@ -461,7 +482,7 @@ async def test_a_cookie_from_a_script_reaches_all_requests(shop: Shop) -> None:
     intercept_requests(shop, answer)
     crawl = await Crawl(shop).run(render=["/"], wait_for=".sku", robots=False, timeout=120)
     assert [record["sku"] for record in crawl.records] == ["Größe 日本"] * 2
-    assert all(any(word in text for text in crawl.warnings) for word in ("/missing answers 404", "routes after a #"))
+    assert all(any(word in text for text in crawl.notes) for word in ("/missing answers 404", "routes after a #"))
 
 
 @NEEDS_BROWSER

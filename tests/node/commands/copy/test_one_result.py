@@ -87,8 +87,11 @@ def test_a_selector_that_matches_no_page_is_named(sites: Sites, shards: int) -> 
     }
     options = [f"--set=source.fields={json.dumps(fields)}", f"--set=limits.shards={shards}"]
 
-    result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, *options)
-    assert result.warnings == ["the selector price = '.cost' finds nothing in any page; see `collect try`"]
+    arguments = ["{target.url}", "out.csv", *LIST, *CRAWL, *options]
+    for _ in range(2):
+        assert "the selector price = '.cost' finds nothing in any page" in str(read_result(*arguments, code=1).error)
+        assert not Path("out.csv").exists()
+    assert read_result(*arguments, "--set", "expect.dismiss=unmatched-selector").warnings == []
 
 
 def test_each_file_has_a_row_that_names_it(sites: Sites) -> None:
