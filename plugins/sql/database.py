@@ -26,7 +26,7 @@ from collect_node._data.types import NULL, Field, Type
 from collect_node._plugin.time_zones import UTC
 from collect_node.grouping import chunk_by_count, group_pairs
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
-from plugins.shared.tables.definitions import Definitions
+from plugins.shared.tables.definitions import FORBIDDEN_SCHEMA, Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, qualify_name, split_name
 from plugins.sql.coercion import ValueCheck, build_fraction_check
 from plugins.sql.pipelining import StatementQueue
@@ -237,7 +237,7 @@ class TableSurvey(msgspec.Struct, kw_only=True):
 
     def explain_unreadable_tables(self) -> dict[str, str]:
         schemas = self.unreadable_schemas.items()
-        return {name: f"the user may not read the schema {schema}" for schema, names in schemas for name in names}
+        return {name: f"{FORBIDDEN_SCHEMA} {schema}" for schema, names in schemas for name in names}
 
     def explain_extension_tables(self) -> dict[str, str]:
         extensions = self.extension_tables.items()

@@ -10,6 +10,7 @@ from typing import Any, cast
 import msgspec
 from msgspec.structs import replace
 
+from collect_node._plugin.outcomes import UNREADABLE_TABLES
 from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
 from node.commands.copy.arguments import CopyArguments, build_task, resolve_address
@@ -181,6 +182,7 @@ class Endpoints:
         """Return the arguments that copy these tables of the source. All but `upserted` are replaced."""
         others = [glob.escape(name) for name in self.source_tables if name not in tables]
         settings = {"name": _LOAD_NAME, "source.exclude": [f"{INTERNAL_PREFIX}*", *others]}
+        settings["expect.dismiss"] = UNREADABLE_TABLES.kind  # the plan has made the user leave them out
         return self._format_arguments(self._list_table_settings(record, tables, upserted) | settings)
 
     def format_comparison(self, record: MigrationRecord) -> CopyArguments:

@@ -33,7 +33,7 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.choices import adopt_open_bookmark
-from node.execution.jobs.omissions import list_omission_warnings
+from node.execution.jobs.omissions import list_omission_notices
 from node.execution.jobs.planning import (
     RunPlanner,
     StreamFailure,
@@ -384,7 +384,8 @@ class TaskInspector:
         self.step = plugins.info.source_step
         async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
-            warnings = [*preview.warnings, *await list_omission_warnings(plugins.info, source)]
+            omissions = await list_omission_notices(plugins.info, source)
+        warnings = [*preview.warnings, *(str(text) for text in omissions if text.notice.effect == "warning")]
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
 
         table = locate_change_sink(plugins.info.spec, shared.table, plugins.info.registry)

@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import SCHEMA_CHANGE, Notice, as_warning
+from collect_node._plugin.notices import PLAIN_WARNING, SCHEMA_CHANGE, Notice, NoticeText
+from collect_node._plugin.outcomes import UNREADABLE_TABLES
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
 from node.base.systems import find_table_option
@@ -25,6 +26,7 @@ from node.spec.streams import merge_stream_rules
 from plugins.catalog.capabilities import OmitsTables, ReadsDefinitions, require_capability
 from plugins.shared.concurrency import gather_results
 from plugins.shared.tables.definitions import (
+    FORBIDDEN_SCHEMA,
     STANDALONE_KINDS,
     CopiedPlace,
     Definitions,
@@ -50,19 +52,34 @@ class OmissionsJob(JobCall[Differences]):
     patterns: tuple[str, ...] = ()
 
 
-async def list_omission_warnings(info: JobInfo, source: Source) -> list[str]:
-    """Return a list with one warning about the selected tables that the source cannot read; `[]` if there are none."""
+async def list_omission_notices(info: JobInfo, source: Source) -> list[NoticeText]:
+    """Describe the selected tables that the source cannot read; `[]` if there are none.
+
+    Tables that the user may not read are a gap. The others are virtual tables, such as an index that needs an
+    extension of SQLite, and are only a warning.
+    """
     if not isinstance(source, OmitsTables):
         return []
     reasons = _select_tables(info, await source.list_unreadable_tables())
-    remedy = "if you do not need them, add them to the source's option `exclude`"
-    return [f"{describe_omitted_tables(reasons)}; {remedy}"] if reasons else []
+    forbidden = {name: reason for name, reason in reasons.items() if reason.startswith(FORBIDDEN_SCHEMA)}
+    virtual = {name: reason for name, reason in reasons.items() if name not in forbidden}
+
+    exclude = "if you do not need them, add them to the source's option `exclude`"
+    notices = []
+    if forbidden:
+        notices.append(UNREADABLE_TABLES.attach(describe_omitted_tables(forbidden), f"grant access, or {exclude}"))
+    if virtual:
+        notices.append(PLAIN_WARNING.attach(describe_omitted_tables(virtual), exclude))
+    return notices
 
 
 async def report_omitted_tables(info: JobInfo, notices: JobNotices, source: Source) -> None:
-    """Warn of unreadable tables. In the first run, also name the tables that are left out by design."""
-    for warning in await list_omission_warnings(info, source):
-        notices.report(as_warning(warning))
+    """Report unreadable tables. In the first run, also name the tables that are left out by design."""
+    for notice in await list_omission_notices(info, source):
+        notices.report(notice)
+    if info.spec.source.get("idle_timeout") == "never":  # such a run cannot end as "partial"
+        for text in notices.take_new_gaps():
+            await notices.raise_alert(text, critical=True)
     if isinstance(source, OmitsTables) and not (info.job.stream_states or source.captures_changes):
         reasons = _select_tables(info, await source.list_extension_tables())
         if reasons:

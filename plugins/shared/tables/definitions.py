@@ -26,6 +26,8 @@ STANDALONE_KINDS = (
     "view", "foreign table", "extension table", "large object table", "zero-column table", "sequence", "function",
 )  # fmt: skip
 """These have a name of their own. All others are parts of a table."""
+FORBIDDEN_SCHEMA = "the user may not read the schema"
+"""Begins the reason for a table that is left out for lack of a privilege."""
 UNCOPIED_KINDS = ("extension table", "large object table", "zero-column table")
 """Their rows are not copied, so they are named even if the destination has such a table."""
 

@@ -124,12 +124,12 @@ def test_only_the_users_rows_of_an_extension_are_copied(postgresql: str) -> None
     run_psql(shop, f"GRANT SELECT ON ALL TABLES IN SCHEMA public, geo TO {reader}")
     source = shop.replace("postgres@", f"{reader}@")
     copy = create_database(postgresql)
-    result = read_result(source, copy)
+    result = read_result(source, copy, code=3)
     assert [(table.name, table.rows) for table in result.tables] == [("places", 1), ("geo.systems", 1500)]
     assert result.left_out == {"extension table": ["geo.fixed", "geo.systems", "geo.unused"]}
-    assert [text.partition(";")[0] for text in result.warnings] == [
-        "tables left out: hr.pay (the user may not read the schema hr)"
-    ]
+    assert result.error is not None
+    assert result.error.message.startswith("tables left out: hr.pay (the user may not read the schema hr);")
+    assert not read_result(source, copy, "--set", result.error.message.rpartition("--set ")[2]).warnings
     assert not read_result(source, copy, "--set", 'source.exclude=["hr.*"]').warnings
     assert run_psql(copy, "SELECT count(*) FROM geo.systems WHERE id % 2 = 0") == ["1500"]
     assert run_diff(source, copy).returncode == 0
