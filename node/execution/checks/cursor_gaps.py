@@ -41,7 +41,7 @@ def check_planned_gaps(run: PlannedRun) -> None:
         check_lost_messages(run, source.gaps)
     elif isinstance(source, ListsColumns):
         gaps = _compare_columns(run, source)
-        run.state.update(check_gaps(info, gaps, run.notices.warn, _suggest_filling(info)))
+        run.state.update(check_gaps(info, gaps, run.notices.report, _suggest_filling(info)))
 
 
 def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data import ordering
-from collect_node._plugin.notices import REWIND, Notice
+from collect_node._plugin.notices import REWIND, Notice, NoticeText, as_warning
 from collect_node._plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
@@ -48,7 +48,7 @@ class Rewind(msgspec.Struct, frozen=True):
 
 
 def check_planned_rewind(run: PlannedRun) -> None:
-    run.state.update(check_rewind(run.plugins.info, run.source.highest_cursor, run.notices.warn))
+    run.state.update(check_rewind(run.plugins.info, run.source.highest_cursor, run.notices.report))
 
     info = run.plugins.info
     run.plugins.source_findings.highest = run.source.highest_cursor
@@ -71,7 +71,7 @@ def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
     return "" if name == rewind.dismissed else name
 
 
-def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
+def check_rewind(info: JobInfo, highest: Any, report: Callable[[NoticeText], None]) -> dict[str, Any]:
     """Warn if the source's highest cursor value is below the task's cursor, as after a restore from a backup.
 
     Returns the entries to add to the source state; `{}` if nothing has changed.
@@ -79,7 +79,7 @@ def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> di
     Args:
         info: The job's information, narrowed to the stream.
         highest: The highest cursor value in the source.
-        warn: Adds a warning to the run.
+        report: Adds a notice to the run.
 
     """
     last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
@@ -89,11 +89,13 @@ def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> di
         if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(info)}:
             rewind = replace(rewind, dismissed=name)
         else:
-            warn(_format_warning(info, rewind, name))
+            report(_format_warning(info, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
 
-def check_gaps(info: JobInfo, new_gaps: Sequence[str], warn: Callable[[str], None], remedy: str = "") -> dict[str, Any]:
+def check_gaps(
+    info: JobInfo, new_gaps: Sequence[str], report: Callable[[NoticeText], None], remedy: str = ""
+) -> dict[str, Any]:
     """Warn of new and earlier gaps, and return the entries to add to the source state; `{}` if nothing has changed.
 
     A gap is the text of a warning about data that the task has missed. It is repeated in each run until the user
@@ -105,9 +107,9 @@ def check_gaps(info: JobInfo, new_gaps: Sequence[str], warn: Callable[[str], Non
         warning = "" if ALL_REWINDS in list_dismissed(info) else format_gap(info, gap, remedy)
         if warning:
             gaps.append(gap)
-            warn(warning)
+            report(as_warning(warning))
         elif gap not in last:  # nobody has seen it yet
-            warn(gap + remedy)
+            report(as_warning(gap + remedy))
     return {} if gaps == last else {GAPS_KEY: gaps}
 
 
@@ -139,7 +141,7 @@ def _name_warning(rewind: Rewind, stream: str) -> str:
     return build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
 
 
-def _format_warning(info: JobInfo, rewind: Rewind, name: str) -> str:
+def _format_warning(info: JobInfo, rewind: Rewind, name: str) -> NoticeText:
     place = f" in {info.stream_name}" if info.stream_name else ""
     finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
     if rewind.has_missed:

@@ -36,6 +36,7 @@ from collect_node._plugin.changes import (
 from collect_node._plugin.context import SITE, SOURCE_SITE
 from collect_node._plugin.data import EncodedRows, TransformNames, list_batch_fields
 from collect_node._plugin.faults import Fault
+from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform
 from collect_node.plurals import abbreviate_names
@@ -269,7 +270,7 @@ class NameBinder:
         job: The job, whose `names` hold the matches of earlier jobs.
         spec: The spec of the whole task, not narrowed to a stream.
         names: The field names that the task uses.
-        warn: Adds a warning to the run.
+        report: Adds a notice to the run.
         accept: The remedy with which the user accepts the tables and columns that are held back.
 
     Attributes:
@@ -277,12 +278,14 @@ class NameBinder:
 
     """
 
-    def __init__(self, job: Job, spec: TaskSpec, names: TaskNames, warn: Callable[[str], None], accept: Rerun) -> None:
+    def __init__(
+        self, job: Job, spec: TaskSpec, names: TaskNames, report: Callable[[NoticeText], None], accept: Rerun
+    ) -> None:
         self.spec = spec
         self.found = BoundNames()
         self._job = job
         self._names = names
-        self._warn = warn
+        self._report = report
         self._accept = accept
         self._source = names.source
 
@@ -406,9 +409,11 @@ class NameBinder:
                 self.bind_field(stream, use, fields or declared)
             elif not has_match(use, fields or ()):
                 record = f"a row of {stream!r}" if stream else "a row"
-                self._warn(
-                    f"{use.option} names {use.name!r}, but {record} has a new field instead; if it was renamed, "
-                    f'correct the task, otherwise add optional = ["{use.name}"] to a transform `fields`'
+                self._report(
+                    as_warning(
+                        f"{use.option} names {use.name!r}, but {record} has a new field instead; if it was renamed, "
+                        f'correct the task, otherwise add optional = ["{use.name}"] to a transform `fields`'
+                    )
                 )
         self._check_optional_masks(stream, step, batch)
 
@@ -660,7 +665,7 @@ class NameBinder:
     def _report_held(self, held: Fields, text: str, alternative: str) -> None:
         self.found = self.found.add(BoundNames(held_back=held))
         self._alerts.append(f"{text}; the task hides fields, so {alternative}, or {self._accept}")
-        self._warn(self._alerts[-1])
+        self._report(as_warning(self._alerts[-1]))
 
     # ---- dead letters and records that were left out
 

@@ -149,6 +149,7 @@ class JobPlugins:
     - `source_findings`: What the plan has seen of the source, such as its highest cursor value.
     - `source_server`: The time zone of the source's server.
     - `provenances`: The origin of the rows in each sink that upserts, by its index, once it has been checked.
+    - `stale_sinks`: The indexes of the sinks in which this refresh may leave earlier rows, once they have been checked.
     - `buffer_status`: At a site, the status that the buffer has reported.
     - `new_fields`: The `JobCounts.fields` that the job's shard has collected so far.
 
@@ -177,6 +178,7 @@ class JobPlugins:
         self.buffer_status = BufferStatus()
         self.source_findings = SourceFindings()
         self.provenances: dict[int, Provenance] = {}
+        self.stale_sinks: set[int] = set()
         self.source_server = SourceZone()
         self._time_zones: dict[int, JobTimeZones] = {}
         self._sink_status = _SinkStatus()
@@ -249,7 +251,7 @@ class JobPlugins:
         if self._binder is None:
             accept = self.info.suggest_rerun("accept-new")
             self._binder = NameBinder(
-                self.info.job, self.info.task_spec, self._get_names(self.info.task_spec), self.notices.warn, accept
+                self.info.job, self.info.task_spec, self._get_names(self.info.task_spec), self.notices.report, accept
             )
         return self._binder
 

@@ -9,7 +9,7 @@ import msgspec
 
 from collect_node._plugin.data import EncodedRows, list_batch_fields
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.binding import SINK
@@ -132,8 +132,8 @@ class ShardTransforms:
     def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
         """Give `result`, the transformed row batch of an empty table, a schema with only its key fields.
 
-        Without rows, the other fields that a Python function would return are unknown. Warns if there is no key field
-        either. `received` is the row batch that the last transform got.
+        Without rows, the other fields that a Python function would return are unknown. A note says if there is no key
+        field either. `received` is the row batch that the last transform got.
         """
         if received.start is not None or received.end is not None:
             return result
@@ -141,7 +141,7 @@ class ShardTransforms:
         fields = tuple(field for field in received.schema.fields if field.name in key)
         if not fields:
             self._plugins.notices.report(
-                as_warning(
+                as_note(
                     f"{received.stream or 'the source'} has no rows, so the columns after its transforms are unknown; "
                     "if the sink has no such table yet, it gets one with the first rows"
                 )

@@ -17,7 +17,7 @@ class CursorStage(Stage):
     def on_source_end(self) -> None:
         source = self.source.plugin
         if source is not None and source.highest_cursor is not None:
-            check_rewind(self.plugins.info, source.highest_cursor, self.plugins.notices.warn)
+            check_rewind(self.plugins.info, source.highest_cursor, self.plugins.notices.report)
         if isinstance(source, ReadsParents) and source.shares_cursor:
             warn_of_shared_cursor(self.plugins.info, self.plugins.notices)
 
