@@ -24,6 +24,7 @@ from collect_node.plugin import (
     Permanent,
     PluginContext,
     Position,
+    Record,
     RunSummary,
     ShardPlan,
     Sink,
@@ -444,6 +445,14 @@ class KeptRows(NamedTuple):
 
     def add(self, other: "KeptRows") -> "KeptRows":
         return KeptRows(self.foreign + other.foreign, self.referenced + other.referenced)
+
+
+class LooksUpValues(Capability):
+    """A sink that is not `Comparable` can read one field of the rows that given records would replace."""
+
+    @abstractmethod
+    async def look_up_values(self, records: Sequence[Record], field: str) -> list[Any]:
+        """Return the stored value of `field` for each record; None if there is no such row or value."""
 
 
 class DeletesByKey(Capability):

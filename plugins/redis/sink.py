@@ -48,6 +48,7 @@ from collect_node.plugin import (
     SinkHistory,
     Verifiable,
 )
+from plugins.catalog.capabilities import LooksUpValues
 from plugins.redis.connection import (
     Client,
     RedisConnection,
@@ -93,7 +94,7 @@ class RedisSinkOptions(RedisOptions, kw_only=True):
             yield report_ignored("max_length", "on a hash or a list", "write to a stream")
 
 
-class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
+class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, LooksUpValues):
     """Redis hashes, entries of a Redis stream, or elements of a list."""
 
     operational_options = LOGIN | {"max_length"}
@@ -223,6 +224,20 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges):
                 pipeline.hget(self._build_state_key(context.task, context.run, shard), "position")
             positions = await pipeline.execute()
         return {shard: msgspec.json.decode(data) for shard, data in zip(shards, positions, strict=True) if data}
+
+    async def look_up_values(self, records: Sequence[Record], field: str) -> list[Any]:
+        values: list[Any] = [None] * len(records)
+        asked = []
+        async with self._connection as redis, redis.pipeline(transaction=False) as pipeline:
+            for index, record in enumerate(records):
+                with contextlib.suppress(RecordError):  # `write` rejects a record without its key
+                    pipeline.hget(fill_key_template(self._template, record, "key"), field)
+                    asked.append(index)
+            replies = await pipeline.execute(raise_on_error=False)  # a key may have another type
+        for index, reply in zip(asked, replies, strict=True):
+            if isinstance(reply, bytes):
+                values[index] = decode_value(reply)
+        return values
 
     async def erase_records(self, erasure: Erasure) -> int:
         template = self._template

@@ -22,6 +22,7 @@
     delete_holds       holds back the deletes of a run while its source seems incomplete
     merged_keys        finds the keys that two merged tables share
     versions           leaves out the records that are older than the row with their key
+    spilled_versions   keeps the versions that do not fit into memory
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop
     stored_rows        reads back what a sink holds

@@ -9,7 +9,7 @@ reload have no cursor yet, so they never compare their records with stored rows.
 
 import contextlib
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -19,12 +19,19 @@ from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.notices import as_warning
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Comparable, Record, Type
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.stored_rows import read_rows_by_key
+from plugins.catalog.capabilities import LooksUpValues, require_capability
 from plugins.transforms.exact_values import describe_field
 
+if TYPE_CHECKING:
+    from node.execution.pipeline.spilled_versions import SpilledVersions
+
 MAX_REMEMBERED_KEYS = 2_000_000
-"""Keys whose versions one shard remembers. They take about 400 MB."""
+"""Keys whose versions one shard keeps in memory. They take about 400 MB; further ones go into a temporary file."""
+ID_FIELDS = ("id", "_id", "uuid")
+"""The usual names of a key, in lower case. An edit does not raise the value of such a field."""
 RowKey = tuple[str, ...]
 """The values of the key columns of one row, as texts."""
 _RESPELLED_KINDS = ("date", "datetime", "timestamp", "time", "decimal", "uuid")
@@ -44,22 +51,27 @@ class VersionFilter:
         self._key = plugins.info.drop_site_field(key) if plugins.info.scope else key
         self._stored_limit = parse_version(plugins.info.job.cursor)
         """The version in the job's cursor. No row of an earlier run has a higher one."""
-        self._newest: dict[RowKey, ordering.SortKey] = {}
-        self._highest: ordering.SortKey | None = None
+        self._newest: dict[RowKey, ordering.SortKey | None] = {}
+        self._spilled: SpilledVersions | None = None
         self.dropped = 0
 
     async def drop_older_records(self, batch: Batch) -> Batch:
         """Return the row batch without the records that are older than an earlier one, or than the stored row."""
         keys, versions = self._list_versions(batch)
-        late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
-        stored = await self._read_stored_versions(batch, late) if late else {}
+        late = [index for index, version in enumerate(versions) if is_older(version, self._stored_limit)]
+        stored = await self._read_stored_versions(batch, keys, late) if late else {}
+        row_keys = list(map(_spell_key, keys))
+        further = self._spilled.read_versions(row_keys) if self._spilled else {}
 
         kept = []
-        for index, (key, version) in enumerate(zip(keys, versions, strict=True)):
-            row_key = _spell_key(key)
-            if not (is_older(version, self._newest.get(row_key)) or is_older(version, stored.get(row_key))):
+        for index, (row_key, version) in enumerate(zip(row_keys, versions, strict=True)):
+            fits_memory = len(self._newest) < MAX_REMEMBERED_KEYS or row_key in self._newest
+            newest = self._newest if fits_memory else further
+            if not (is_older(version, newest.get(row_key)) or is_older(version, stored.get(row_key))):
                 kept.append(index)
-                self._remember_version(row_key, version)
+                newest[row_key] = version
+        if further:
+            self._spill_versions(further)
 
         if len(kept) == len(keys):
             return batch
@@ -68,21 +80,17 @@ class VersionFilter:
             return replace(batch, records=Columns(batch.records.table.take(kept)))
         return replace(batch, records=[batch.records[index] for index in kept])
 
-    def _remember_version(self, row_key: RowKey, version: ordering.SortKey | None) -> None:
-        if version is None:
-            self._newest.pop(row_key, None)
-        elif len(self._newest) < MAX_REMEMBERED_KEYS or row_key in self._newest:
-            self._newest[row_key] = version
-        elif self._highest is not None and is_older(version, self._highest):
-            self._warn_of_unknown_order(f"the run has more than {MAX_REMEMBERED_KEYS:,} keys")
-        if version is not None and not is_older(version, self._highest):
-            self._highest = version
+    def _spill_versions(self, versions: dict[RowKey, ordering.SortKey | None]) -> None:
+        from node.execution.pipeline.spilled_versions import SpilledVersions  # few runs have that many keys
 
-    def _warn_of_unknown_order(self, reason: str) -> None:
+        self._spilled = self._spilled or SpilledVersions()
+        self._spilled.write_versions(versions)
+
+    def _warn_of_unknown_order(self) -> None:
         self._plugins.notices.report(
             as_warning(
-                f"rows did not arrive in the order of {self._field}, and {reason}, so an older version of a row may "
-                "have replaced a newer one; deliver the files and their lines in that order"
+                f"rows did not arrive in the order of {self._field}, and the sink cannot be read, so an older version "
+                "of a row may have replaced a newer one; deliver the files and their lines in that order"
             )
         )
 
@@ -92,13 +100,27 @@ class VersionFilter:
         return keys, list(map(parse_version, list_values(batch.records, field)))
 
     async def _read_stored_versions(
+        self, given: Batch, keys: Sequence[Sequence[Any]], late: Sequence[int]
+    ) -> dict[RowKey, ordering.SortKey | None]:
+        """Return the versions that the sink has for the records at the indexes `late`. `keys`: those of all records."""
+        info = self._plugins.info
+        traits = info.get_sink_traits(self._index)
+        if traits.has(Comparable):
+            return await self._read_copied_versions(given, [keys[index] for index in late])
+        if not traits.has(LooksUpValues) or info.is_sink_remote(self._index):
+            self._warn_of_unknown_order()
+            return {}
+
+        (field,) = spell_names(given, [self._field])
+        async with self._plugins.open_sink(self._index) as sink:
+            records = [given.records[index] for index in late]
+            values = await require_capability(sink, LooksUpValues).look_up_values(records, field)
+        return {_spell_key(keys[index]): parse_version(value) for index, value in zip(late, values, strict=True)}
+
+    async def _read_copied_versions(
         self, given: Batch, keys: Sequence[Sequence[Any]]
     ) -> dict[RowKey, ordering.SortKey | None]:
         wanted = {_spell_key(key): to_json_value(key) for key in keys if None not in key}
-        if not self._plugins.info.get_sink_traits(self._index).has(Comparable):
-            self._warn_of_unknown_order("the sink cannot be read")
-            return {}
-
         stored = {}
         asked: dict[tuple[Type | None, ...], dict[tuple[Any, ...], list[RowKey]]] = {}
         (field,) = spell_names(given, [self._field])
@@ -127,6 +149,12 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
         return None
     is_unordered = info.source_class.repeats_keys
     return VersionFilter(plugins, index, info.trace_cursor_field() or section.field) if is_unordered else None
+
+
+def may_read_edits(info: JobInfo) -> bool:
+    """Check whether an incremental run may get a new version of a row. It does not if its cursor is an id."""
+    since = info.job.since
+    return info.source_class.repeats_keys or not (since and since.field.casefold() in ID_FIELDS)
 
 
 def list_values(records: Sequence[Record], name: str) -> list[Any]:

@@ -7,7 +7,8 @@ from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.pipeline.stage import Stage
-from node.execution.stages.keyless_appends import ID_FIELDS, appends_for_lack_of_key
+from node.execution.pipeline.versions import ID_FIELDS
+from node.execution.stages.keyless_appends import appends_for_lack_of_key
 from plugins.catalog.capabilities import ChoosesOptions
 
 

@@ -6,10 +6,8 @@ from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import Batch
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
+from node.execution.pipeline.versions import ID_FIELDS
 from node.spec.streams import knows_keys
-
-ID_FIELDS = ("id", "_id", "uuid")
-"""The usual names of a key, in lower case. The warning proposes the first one that the rows have."""
 
 
 def appends_for_lack_of_key(info: JobInfo) -> bool:
