@@ -32,6 +32,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     targets      turns a list into targets, and a task into that of one target
     target_templates  fills the untrusted values of a target into a source
     target_rules checks a task with `[targets]`
+    delete_rules refuses `on_delete` in an incremental task that cannot find deleted rows
     kept_history lets a reload remove the rows that were kept despite `on_delete`
     upgrade_gates refuses the features that a member would misread during a rolling upgrade
     write_modes  decides whether a run may write to a destination that has rows

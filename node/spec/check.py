@@ -47,7 +47,7 @@ from node.spec import endpoint_rules, target_rules
 from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
 from node.spec.due import Place
-from node.spec.effective import contains_placeholder
+from node.spec.effective import contains_placeholder, deletes_rows
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
@@ -445,6 +445,8 @@ class SpecChecker:
 
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, readers, problems, placed=placed, single=single)
+        if source is not None:
+            _check_deletes(spec, source, plugins.registry, problems, single=single)
         _check_compared_sinks(spec, plugins.registry, problems)
 
     def _check_sink(
@@ -496,6 +498,15 @@ def _find_missing_sections(task: Any) -> list[str]:
         return []
     missing = [name for name in ("source", "sink") if name not in task]
     return [] if len(missing) == 2 and task.get("steps") else missing
+
+
+def _check_deletes(
+    spec: TaskSpec, source: type[Source], registry: Registry, problems: SpecProblems, *, single: bool
+) -> None:
+    if spec.mode == "incremental" and any(map(deletes_rows, spec.sink)) and not problems.items:
+        from node.spec.delete_rules import check_incremental_deletes  # most copies start faster without it
+
+        check_incremental_deletes(spec, source, registry, problems, single=single)
 
 
 def _check_compared_sinks(spec: TaskSpec, registry: Registry, problems: SpecProblems) -> None:

@@ -273,6 +273,11 @@ def has_keys_in_all_sinks(spec: TaskSpec) -> bool:
     return bool(spec.sink) and all(sink.get("key") for sink in spec.sink)
 
 
+UNLISTED_KEYS = "only the keys of an SQL table or a MongoDB collection can be listed"
+FULL_RUN_REMEDY = "remove on_delete here, and set it in a run that reads all rows"
+"""A reason why `on_delete` cannot work in an incremental run, and the remedy for all such reasons."""
+
+
 def deletes_rows(sink: PluginTable) -> bool:
     """Check whether an upsert removes or marks the rows that the source no longer has."""
     if sink.get("plugin") == BUFFER_SINK:

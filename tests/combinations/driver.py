@@ -33,6 +33,8 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         spec["streams"] = {TABLE: {"source": {"url": f"/{TABLE}"}}}
     if case.on_delete != "default":
         sink["on_delete"] = case.on_delete
+    if case.has_cursor and case.on_delete in ("delete", "soft_delete"):  # the model says which deletes are applied
+        spec["expect"]["dismiss"] = "unapplied-deletes"
     if case.route == "site":
         spec["sites"] = {}
     if case.scope == "all-tables" and case.copies_in_groups:

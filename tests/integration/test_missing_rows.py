@@ -46,13 +46,15 @@ async def test_rows_that_are_inserted_meanwhile_stay(job: Job, postgresql: str) 
 async def test_an_incomplete_source_costs_no_rows_silently(job: Job, postgresql: str) -> None:
     shop = await submit_task(job, postgresql, 100)
     shop.run("CREATE TABLE backup AS TABLE t", "DELETE FROM t WHERE n <= 95")
-    assert "keeps 95 rows" in (await job.run()).warnings[0]
+    held = await job.run()
+    assert (held.state, "keeps 95 rows" in str(held.error)) == ("partial", True)
     shop.run("INSERT INTO t SELECT * FROM backup WHERE n BETWEEN 11 AND 95")
     assert not (await job.run()).warnings
     assert read_numbers(job) == list(range(11, 101))
 
     shop.run("INSERT INTO t SELECT * FROM backup WHERE n <= 10")
-    assert "--reload" in (await job.run()).warnings[0]
+    returned = await job.run()
+    assert (returned.state, "--reload" in str(returned.error)) == ("partial", True)
     assert not (await job.run()).warnings
     await job.run(reload=True)
     assert read_numbers(job) == list(range(1, 101))

@@ -11,7 +11,8 @@ newer run has begun. So a row that is inserted meanwhile stays.
 A full run into a table that has had a cursor leaves the deletes to its sink, and only counts them beforehand. Both
 kinds of run hold too many deletes (see `delete_holds`), and remember the others (see `deleted_keys`).
 
-Nothing is saved for a retry. After an error the run warns and is published, and the next one finds the same rows.
+Nothing is saved for a retry. A run that holds its deletes, or cannot find them, is published with a gap, and the next
+one finds the same rows. Rows that others may have written are theirs, so keeping them is only a warning.
 """
 
 import contextlib
@@ -20,8 +21,9 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import Notice, as_warning
-from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.notices import PLAIN_WARNING, Notice, as_warning
+from collect_node._plugin.outcomes import DISMISSIBLE, UNAPPLIED_DELETES
+from collect_node._plugin.remedies import Remedy, SetOption
 from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import JobCounts
@@ -40,7 +42,7 @@ from node.execution.pipeline.provenance import (
     sweeps_by_keys,
 )
 from node.execution.pipeline.task_identity import decode_identity, encode_identity
-from node.spec.effective import deletes_rows
+from node.spec.effective import FULL_RUN_REMEDY, UNLISTED_KEYS, deletes_rows
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
 from plugins.catalog.capabilities import (
@@ -56,6 +58,9 @@ if TYPE_CHECKING:
     from node.execution.row_comparison.key_sets import KeySets
     from node.execution.row_comparison.spill import Spill
 
+RETURNED_ROWS = Notice(
+    "returned-rows", summary="rows that on_delete has removed are back in the source, but not in the copy", effect="gap"
+)
 _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
     "no-cursor": "the last cursor is unknown, so a restore looks like deletes (a hidden cursor needs a mask_key)",
@@ -79,7 +84,7 @@ def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
 
 
 async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
-    """Apply `on_delete` before a run is published, or warn why rows stay. Call `verify_sink` first.
+    """Apply `on_delete` before a run is published, or report why rows stay. Call `verify_sink` first.
 
     A run that compares keys deletes the rows here. Any other leaves that to the publication; see `review_unseen_rows`.
     """
@@ -94,7 +99,7 @@ async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, count
 
 
 async def review_unseen_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
-    """Count the rows that publishing a full run would delete, update the table's doubts, and warn if the rows stay.
+    """Count the rows that publishing a full run would delete, update the table's doubts, and report rows that stay.
 
     This applies only to a table that runs with a cursor have filled. It shuts the sink down, and may write its
     identity.
@@ -139,23 +144,24 @@ class _KeySweep:
 
     async def run(self) -> None:
         if obstacle := self._explain_obstacle():
-            self._warn_of_obstacle(obstacle)
+            self._report_obstacle(obstacle)
             return
         if self._info.job.generation > self._provenance.generation:  # a full refresh replaces the rows anyway
             return
         if "history" in self._provenance.doubts:
-            self._warn_of_doubts()
+            self._report_doubts()
             return
         if self._info.spec.source.get("allow_hidden_rows"):  # a submit refuses this, but a stored task may have it
-            reason = "with allow_hidden_rows, a hidden row looks like a deleted one; remove that option"
-            self._plugins.notices.report(as_warning(f"on_delete was not applied to {self._place}: {reason}"))
+            self._report_unapplied(
+                "with allow_hidden_rows, a hidden row looks like a deleted one", "remove that option"
+            )
             return
 
         try:
             async with self._plugins.open_source() as source:
                 await self._sweep_rows(source)
         except CollectError as error:
-            self._plugins.notices.report(as_warning(f"on_delete was not applied to {self._place}: {error}"))
+            self._report_unapplied(error.message, error.remedy)
             await self._sink.shutdown()  # its connection may be broken; the publication opens another
 
     async def review_unseen_rows(self, written: int) -> None:
@@ -167,7 +173,7 @@ class _KeySweep:
             await self._review_replacement(written)
 
     async def _review_replacement(self, written: int) -> None:
-        """Update the doubts about a sink that cannot delete by key, such as a lake table, and warn if there are any.
+        """Update the doubts about a sink that cannot delete by key, such as a lake table, and report them.
 
         Such a sink applies `on_delete` by replacing all its rows with the `written` rows of this run.
         """
@@ -184,7 +190,7 @@ class _KeySweep:
         stored = await require_capability(self._sink, Comparable).count_copy(self._copy) or 0
         await self._review_hold(DeleteCount(missing=max(0, stored - written), stored=stored))
         if self._provenance.doubts:
-            self._warn_of_doubts()
+            self._report_doubts()
 
     async def _review_unseen_keys(self, written: int) -> None:
         from node.execution.row_comparison.key_sets import KeySets
@@ -206,26 +212,24 @@ class _KeySweep:
             if may_delete and self._provenance.first_sweep:
                 await self._remember_keys(sets, unseen)
 
-    def _warn_of_obstacle(self, obstacle: str) -> None:
-        """Warn that `on_delete` removes nothing: in every full run, but only in the first incremental run."""
-        job = self._info.job
-        warn = self._plugins.notices.warn
-        last_run = job.past.last_run if job.past else ""
-        if job.mode == "full" and self._provenance.doubts:
-            self._warn_of_doubts()
-        elif job.mode == "full":
-            warn(f"on_delete was not applied to {self._place}: its filter moves with the time, and {obstacle}")
-        elif not last_run or last_run < self._provenance.first_sweep:
-            warn(
-                f"on_delete finds no deleted rows in an incremental run, because {obstacle}; "
-                "only a run that reads all rows removes them"
-            )
+    def _report_obstacle(self, obstacle: str) -> None:
+        """Report that `on_delete` removes nothing. A submit refuses most such tasks; see `node.spec.delete_rules`."""
+        if self._info.job.mode != "full":
+            self._report_unapplied(f"an incremental run finds no deleted rows, because {obstacle}", FULL_RUN_REMEDY)
+        elif self._provenance.doubts:
+            self._report_doubts()
+        else:
+            self._report_unapplied(f"its filter moves with the time, and {obstacle}", "remove on_delete or the filter")
+
+    def _report_unapplied(self, reason: str, remedy: Remedy) -> None:
+        problem = f"on_delete was not applied to {self._place}: {reason}"
+        self._plugins.notices.report(UNAPPLIED_DELETES.attach(problem, remedy))
 
     def _explain_obstacle(self) -> str:
         """Say why no run of this job can compare keys; "" if it can."""
         info = self._info
         if info.spec.source.get("query") or not issubclass(info.source_class, ListsKeys):
-            return "only the keys of an SQL table or a MongoDB collection can be listed"
+            return UNLISTED_KEYS
         if info.writes_to_buffer or info.is_sink_remote(self._index):
             return "the sink runs on another node"
         if info.spec.combine_streams:
@@ -260,9 +264,10 @@ class _KeySweep:
                     await self._delete_rows(sets, missing)
 
     async def _report_returned_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> None:
-        """Warn if rows that `on_delete` removed are back in the source, and no run has copied them again.
+        """Report a gap if rows that `on_delete` removed are back in the source, and no run has copied them again.
 
-        Their keys are then dropped from the stored record of deleted keys, so the warning is given once.
+        Their keys are then dropped from the stored record of deleted keys, so it is reported once: a filter may keep
+        them out of the copy for good.
         """
         deleted = DeletedKeys(self._provenance.deleted_keys)
         returned = await deleted.find_digests(sets.spell_keys(present))
@@ -270,12 +275,11 @@ class _KeySweep:
             return
 
         if returned - await deleted.find_digests(sets.spell_keys(stored)):
-            self._plugins.notices.report(
-                as_warning(
-                    f"the source again has rows that on_delete removed from {self._place}, and the cursor is past "
-                    f"them; to bring them back, {self._info.suggest_reload()}"
-                )
+            problem = (
+                f"the source again has rows that on_delete removed from {self._place}, and the cursor is past them"
             )
+            remedy = ("to bring them back, ", self._info.suggest_reload())
+            self._plugins.notices.report(RETURNED_ROWS.attach(problem, remedy))
         # If a row that was copied again is erased from the copy later, that is not our delete.
         deleted.remove_digests(returned)
         await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
@@ -319,10 +323,10 @@ class _KeySweep:
         return [(scope.value, *key) for key in keys] if scope else keys
 
     async def _may_delete(self, counted: DeleteCount) -> bool:
-        """Update the stored doubts with this count, and return whether the missing rows may be deleted. Warn if not."""
+        """Update the stored doubts with this count, and return whether the missing rows may be deleted."""
         await self._review_hold(counted)
         if self._provenance.doubts:
-            self._warn_of_doubts(format_count(counted.missing, "row") if counted.missing else "the rows")
+            self._report_doubts(format_count(counted.missing, "row") if counted.missing else "the rows")
         return not self._provenance.doubts
 
     async def _review_hold(self, counted: DeleteCount) -> None:
@@ -340,12 +344,8 @@ class _KeySweep:
 
         notices.log_event("on_delete has removed rows", stream=self._info.stream, rows=missing.rows - sum(kept))
         if kept.referenced:
-            notices.report(
-                as_warning(
-                    f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
-                    "the first run after those are gone removes them"
-                )
-            )
+            problem = f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer"
+            notices.report(UNAPPLIED_DELETES.attach(problem, "the first run after those are gone removes them"))
 
     async def _delete_own_rows(self, sets: "KeySets", missing: "Spill") -> KeptRows:
         sink = require_capability(self._sink, DeletesByKey)
@@ -375,7 +375,7 @@ class _KeySweep:
         name = build_dismissal_id([self._place, self._info.job.target, checksum])
         if name not in list_dismissed(self._info):
             reason = "somebody else has added them, or a restore has brought them back"
-            self._warn_of_held_rows(format_count(kept.foreign, "row"), reason, [name])
+            self._report_held_rows(PLAIN_WARNING, format_count(kept.foreign, "row"), reason, [name])
             return kept
 
         await sink.adopt_rows(self._copy)
@@ -410,23 +410,25 @@ class _KeySweep:
                 )
             )
 
-    def _warn_of_doubts(self, rows: str = "the rows") -> None:
+    def _report_doubts(self, rows: str = "the rows") -> None:
         doubts = self._provenance.doubts
-        self._warn_of_held_rows(rows, "; also, ".join(map(self._explain_doubt, doubts)), list(doubts.values()))
+        if HISTORY_ID in doubts.values():  # a reload asks only if it finds this warning, which no dismissal may hide
+            history = Notice(HISTORY_NOTICE, self._info.stream_name)
+            self._plugins.notices.report(history.attach(f"{self._place} may hold a history of deleted rows"))
+        reason = "; also, ".join(map(self._explain_doubt, doubts))
+        self._report_held_rows(UNAPPLIED_DELETES, rows, reason, list(doubts.values()))
 
     def _explain_doubt(self, doubt: Doubt) -> str:
         hold = self._provenance.hold
         if doubt != "emptied" or hold is None or hold.missing == hold.stored:
             return _REASONS[doubt]
         reason = f"a run missed {100 * hold.missing // hold.stored}% of the rows"
-        if len(self._provenance.doubts) > 1:  # a longer warning would be cut off before its remedy
+        if len(self._provenance.doubts) > 1:  # a longer text would be cut off before its remedy
             return reason
         return f"{reason}, which reaches expect.hold_deletes_percent, so the source may be incomplete"
 
-    def _warn_of_held_rows(self, rows: str, reason: str, names: list[str]) -> None:
+    def _report_held_rows(self, notice: Notice, rows: str, reason: str, names: list[str]) -> None:
+        names = [*(name for name in list_dismissed(self._info) if name in DISMISSIBLE), *names]  # these must stay
         dismiss = SetOption("expect.dismiss", names[0] if len(names) == 1 else names)
         problem = f"despite on_delete, {self._place} keeps {rows} that the source lacks: {reason}"
-        text = f"{problem}; to remove them, {dismiss} once"
-        if HISTORY_ID in names:
-            text = Notice(HISTORY_NOTICE, self._info.stream_name).attach(text)
-        self._plugins.notices.report(as_warning(text))
+        self._plugins.notices.report(notice.attach(problem, ("to remove them, ", dismiss, " once")))

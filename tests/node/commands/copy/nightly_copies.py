@@ -9,10 +9,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from pymongo import MongoClient
 
-from tests.node.commands.copy.conftest import locate_state, read_result
+from collect_node.schema.copy import CopyResult
+from tests.node.commands.copy.conftest import locate_state, run_copy
 from tests.plugins.databases import ScratchDatabase, query_file, query_sqlite
 
 UPSERT = ("--write-mode", "upsert")
@@ -20,12 +22,20 @@ CURSOR = ("--incremental", "n")
 DELETE = ("--set", "sink.on_delete=delete")
 FULL = ("shop.db", "copy.db", "--table", "t", *UPSERT)
 NIGHTLY = (*FULL, *CURSOR)
+GAPS = re.compile(
+    r"despite on_delete(?!.*restore has brought)|on_delete was not applied|again has rows|to which other rows refer"
+)
+"""The texts of the gaps of `on_delete`."""
 
 
 def run_night(*arguments: str) -> list[str]:
-    """Copy as in a new container, and return the warnings."""
+    """Copy as in a new container, and return the warnings and gaps. Only a gap may make it partial, and each must."""
     shutil.rmtree(locate_state(), ignore_errors=True)
-    return read_result(*arguments).warnings
+    done = run_copy(*arguments, "-o", "json")
+    result = msgspec.json.decode(done.stdout, type=CopyResult)
+    warnings = [*result.warnings, result.error.message] if result.error else result.warnings
+    assert done.returncode == (3 if any(map(GAPS.search, warnings)) else 0), done.stdout + done.stderr
+    return warnings
 
 
 def change(statements: str, file: str = "shop.db") -> None:

@@ -409,19 +409,32 @@ def test_the_history_of_an_older_version_stays_until_it_is_confirmed(*, reloads:
     assert run_night(*NIGHTLY, *DELETE) == []
 
 
-def test_a_query_says_once_that_only_a_full_run_deletes() -> None:
+def test_on_delete_of_a_query_needs_a_full_run() -> None:
     create_shop()
     job = ("shop.db", "copy.db", "--query", "SELECT * FROM t", "--sink-table", "t", "--key", "id", *DELETE)
-    assert "only a run that reads all rows" in run_night(*job, *CURSOR)[0]
+    [dismissal] = re.findall(r"finds no deleted rows.* add --set (\S+)", read_error(*job, *CURSOR, code=2)[1])
+    assert run_night(*job, *CURSOR, "--set", dismissal) == []
     change("DELETE FROM t WHERE id = 2")
-    assert (run_night(*job, *CURSOR), read_numbers()) == ([], [1, 2, 3, 4, 5])
+    assert (run_night(*job, *CURSOR, "--set", dismissal), read_numbers()) == ([], [1, 2, 3, 4, 5])
     assert (run_night(*job), read_numbers()) == ([], [1, 3, 4, 5])
 
 
 def test_a_lake_says_that_it_cannot_compare_keys() -> None:
     create_shop()
-    [warning] = run_night("shop.db", "lake/", *NIGHTLY[2:], *DELETE, "--set", "sink.plugin=delta")
-    assert "cannot compare keys" in warning
+    job = ("shop.db", "lake/", *NIGHTLY[2:], *DELETE, "--set", "sink.plugin=delta")
+    assert "cannot compare keys" in read_error(*job, code=2)[1]
+
+
+@pytest.mark.core
+def test_on_delete_that_a_submit_has_let_pass_makes_each_run_partial() -> None:
+    create_shop()
+    Path("steps.py").write_text("def keep(row):\n    return row\n")
+    steps = 'streams.t.transform=[{"plugin": "python", "function": "steps.py:keep"}]'
+    job = ("shop.db", "copy.db", *UPSERT, *CURSOR, *DELETE, "--key", "id", "--set", steps)
+    for key in (6, 7):
+        change(f"INSERT INTO t VALUES ({key}, {key})")
+        [dismissal] = re.findall(r"was not applied.* add --set (\S+)", " ".join(run_night(*job)))
+    assert (run_night(*job, "--set", dismissal), read_numbers()) == ([], [1, 2, 3, 4, 5, 6, 7])
 
 
 def test_an_incomplete_list_deletes_nothing() -> None:
@@ -474,7 +487,8 @@ def test_the_weekly_run_of_a_target_must_keep_its_cursor(tables: tuple[str, ...]
 
     for options in (("--reload",), ()):
         assert "--incremental n" in read_result(*job, *DELETE, *options, code=1).failed_targets["a"]
-    assert "went back" in str(run_night(*job, *DELETE, *CURSOR))
+    accepted = ("--set", "expect.dismiss=unapplied-deletes") if "--query" in tables else ()  # it cannot list its keys
+    assert "went back" in str(run_night(*job, *DELETE, *CURSOR, *accepted))
     assert read_numbers() == [1, 2, 3, 4, 5]
 
     run_night(*job, *DELETE, "--full-refresh", "--yes")

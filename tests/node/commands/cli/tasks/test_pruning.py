@@ -262,6 +262,7 @@ def test_a_renamed_upsert_keeps_its_history(project: Project, sink: dict[str, st
 def test_a_mirror_that_cannot_list_keys_is_not_replaced_by_a_rename(project: Project) -> None:
     task = project.make_copy("sql", query="SELECT id FROM t") | INCREMENTAL
     task["sink"] |= {"table": "t", "key": ["id"], "on_delete": "delete"}
+    task["expect"] = {"dismiss": "unapplied-deletes"}
     project.fill_source()
     project.write(old=task)
     project.prune()
