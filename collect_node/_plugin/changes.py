@@ -121,12 +121,14 @@ class TableRules(msgspec.Struct, frozen=True, kw_only=True):
 class RowCount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The rows that a task has put into the mirror of a table since its last load, and those that it has deleted.
 
-    `is_estimate`: the effect of some changes is unknown.
+    `is_estimate`: the effect of some changes is unknown. `max_rows`: the mirror can have no more rows of the task, even
+    if each update has added one and no delete has found one. None if that is unknown too.
     """
 
     added: int = 0
     removed: int = 0
     is_estimate: bool = False
+    max_rows: int | None = None
 
     @property
     def rows(self) -> int:

@@ -205,14 +205,30 @@ async def test_a_load_that_would_delete_added_rows_needs_a_confirmation(job: Job
     await wait_until(is_replaced, "the confirmed refresh", within=120, every=0.05)
 
 
-async def test_a_load_of_a_filtered_mirror_warns_of_added_rows(job: Job, shop: ScratchDatabase) -> None:
+async def test_a_filtered_mirror_stops_before_it_deletes_added_rows(job: Job, shop: ScratchDatabase) -> None:
     steps = [{"plugin": "fields", "where": "n > 1"}]
     await job.submit(follow_shop(shop), mirror_into(job), mode="incremental", transform=steps)
     query_mirror(job, "INSERT INTO orders VALUES (99, 0)")
     with pytest.raises(Unconfirmed, match="somebody else"):
         await job.run(full_refresh=True)
     shop.run(RETYPE)
-    assert "may not have been from this task" in " ".join((await job.run()).warnings)
+    for _ in range(2):
+        assert "added to its copy, at least 1" in str((await job.run()).error)
+    assert 99 in query_mirror(job)
+
+    spec = (await job.client.get_task(job.name)).spec
+    await job.client.replace_task(job.name, {**spec, "expect": {"dismiss": "foreign-rows"}})
+    assert (await job.run()).state == "succeeded"
+    assert 99 not in query_mirror(job)
+
+
+async def test_a_row_that_has_entered_the_filter_is_no_added_row(job: Job, shop: ScratchDatabase) -> None:
+    steps = [{"plugin": "fields", "where": "n > 1"}]
+    await job.submit(follow_shop(shop), mirror_into(job), mode="incremental", transform=steps)
+    shop.run("UPDATE orders SET n = 5")
+    await job.run()
+    shop.run("TRUNCATE orders")
+    assert ((await job.run()).state, query_mirror(job)) == ("succeeded", [])
 
 
 async def test_rows_that_a_running_task_has_just_written_are_its_own(job: Job, shop: ScratchDatabase) -> None:

@@ -392,7 +392,9 @@ async def test_a_mirror_follows_through_an_outage_and_a_restore(
     await shops.wait_until_equal(read_copy, read_tills)
     warehouse.run("INSERT INTO stock (_site, id) VALUES ('north', -1), ('north', -2)")
     tills["north"].run("TRUNCATE stock")
-    await shops.mesh.wait_for_report("north", task, lambda at: "TRUNCATE deletes up to 2 rows" in str(at.warnings))
+    await shops.mesh.wait_for_report("north", task, lambda at: "added to its copy, 2 in all" in str(at))
+    assert [row[1] for row in read_copy() if row[1] < 0] == [-2, -1]
+    warehouse.run("DELETE FROM stock WHERE id < 0")
 
     warehouse.run("DELETE FROM stock WHERE _site = 'south'")
     tills["south"].run("CREATE TABLE beats (id serial PRIMARY KEY)")

@@ -11,8 +11,7 @@ from typing import Any
 from collect_node._data import ordering, types
 from collect_node._data.values import to_json_value
 from collect_node._plugin.copies import RowSelection
-from collect_node._plugin.notices import as_warning
-from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.outcomes import UNAPPLIED_DELETES
 from collect_node.plugin import Comparable, RunSummary, Sink, Source, Verifiable
 from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
@@ -96,8 +95,8 @@ async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair
     return False
 
 
-async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
-    """After a full run with `on_delete`, warn of rows that stay because its incremental twin counts as another writer.
+async def report_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
+    """After a full run with `on_delete`, report rows that stay because its incremental twin counts as another writer.
 
     That is so if both commands had run before identities had a `provenance`. This may shut the sink down.
     """
@@ -106,8 +105,7 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     if not (has_swept and isinstance(sink, TracksNewestRows)):  # other sinks warn of any other writer themselves
         return
 
-    name = build_dismissal_id("separate twin")
-    if name in list_dismissed(info):
+    if build_dismissal_id("separate twin") in list_dismissed(info):  # task files may have this id
         return
     if not (await sink.check_rows(run.task, run.generation)).has_other_writer:
         return
@@ -122,13 +120,12 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     remedy = "point both to a new collection"
     if info.get_sink_traits(index).has(RunsSql):  # only an SQL table forgets its writers when it is emptied
         remedy = "empty the table and run this again, if you need none of these rows"
-    plugins.notices.report(
-        as_warning(
-            f"despite on_delete, {describe_table(info, index)} keeps {format_count(stored - run.records, 'row')} that "
-            "this run did not read: the same copy with a cursor counts as another writer. To join the two, give them "
-            f"the same name or none, then {remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
-        )
+    problem = (
+        f"despite on_delete, {describe_table(info, index)} keeps {format_count(stored - run.records, 'row')} that "
+        "this run did not read: the same copy with a cursor counts as another writer"
     )
+    remedy = f"to join the two, give them the same name or none, then {remedy}"
+    plugins.notices.report(UNAPPLIED_DELETES.attach(problem, remedy))
 
 
 async def _has_separate_twin(plugins: JobPlugins, index: int) -> bool:

@@ -27,8 +27,9 @@ from node.execution.checks.subjects import FinishedRun
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
-from node.execution.jobs.full_sweeps import warn_of_separate_twin
+from node.execution.jobs.full_sweeps import report_separate_twin
 from node.execution.jobs.job import JobRun
+from node.execution.jobs.merged_tables import report_overwritten_rows
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.planning import agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
@@ -40,6 +41,7 @@ from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sink_check import (
     ShardsLost,
     needs_fingerprint,
+    report_stale_rows,
     require_shards,
     store_fingerprint,
     verify_sink,
@@ -226,7 +228,9 @@ class ShardRun:
                 await sink.publish(summary)
             if needs_fingerprint(self.plugins.info, index):
                 await store_fingerprint(self.plugins, index, sink)
-            await warn_of_separate_twin(self.plugins, index, sink, summary)
+            await report_separate_twin(self.plugins, index, sink, summary)
+            await report_stale_rows(self.plugins, index, sink, counts)
+            await report_overwritten_rows(self.plugins, index, sink, counts)
 
     async def _summarize_related_runs(self, jobs: Iterable[Job], index: int) -> dict[str, RunSummary]:
         """Check the runs of the streams that are published together with this one, and return their summaries by table.

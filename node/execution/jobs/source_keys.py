@@ -79,16 +79,19 @@ def _list_inputs(plugins: JobPlugins, key: Sequence[str]) -> set[str]:
     return names - {""}
 
 
+def build_full_context(plugins: JobPlugins, source: Source) -> CollectContext:
+    """Build the context in which the source reads all rows, whatever the cursor of the job."""
+    context = plugins.build_collect_context(type(source), None)
+    request = replace(context.request, mode="full", since=None)
+    return replace(context, request=request, batch_records=BATCH_RECORDS)
+
+
 async def _read_keys(
     plugins: JobPlugins, source: Source, key: Sequence[str], read_rows: ReadRows, fields: Collection[str] | None
 ) -> AsyncGenerator[Batch, None]:
     transforms = TracedTransforms(plugins)
     await transforms.open()
-    context = plugins.build_collect_context(type(source), None)
-    request = replace(context.request, mode="full", since=None)
-    context = replace(context, request=request, batch_records=BATCH_RECORDS)
-
-    async with contextlib.aclosing(read_rows(fields, context)) as batches:
+    async with contextlib.aclosing(read_rows(fields, build_full_context(plugins, source))) as batches:
         async for batch in batches:
             if batch.rejected:
                 raise Permanent("the key of a row in the source cannot be read; correct that row", code="key")

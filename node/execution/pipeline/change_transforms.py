@@ -36,7 +36,8 @@ from collect_node._plugin.changes import (
     ChangeStep,
 )
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import PLAIN_WARNING
+from collect_node._plugin.outcomes import KEY_COLLISION
 from collect_node._plugin.remedies import SET_KEY
 from collect_node.plugin import Batch, Columns, Permanent, Record, Schema, Stream
 from node.core.protocol.jobs import JobStep
@@ -278,11 +279,11 @@ class TableTransforms(TracedTransforms):
         count = len(result.records)
         if count > len(rows.records):
             self._require_distinct_keys(rows, result.records)
-        elif batch.change and self._may_merge_rows():
-            self._warn_of_repeated_keys(rows.stream, result.records)
         # A remedy means that the log lacks whole old rows. Refuse the table during its load if deletes would not work.
         if batch.change is not None and batch.change.old_rows_remedy:
             self._require_known_keys(rows, result.records)
+        if batch.change and self._may_merge_rows():
+            self._report_repeated_keys(rows.stream, result.records)
 
         if not names:  # as in a comparison
             return result
@@ -472,14 +473,20 @@ class TableTransforms(TracedTransforms):
             raise self._explain_unknown_keys(rows, f"the rows that share its key {', '.join(self._key)} cannot be told")
         self._has_whole_key = True
 
-    def _warn_of_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
-        if len(collect_row_keys(results, self._key)) < len(results):
-            self._task.notices.report(
-                as_warning(
-                    f"table {stream}: several rows have the same {', '.join(self._key)}, so the copy has only one of "
-                    f"them, and loses it when any of them is deleted; {SET_KEY} to the fields that identify a row"
-                )
-            )
+    def _report_repeated_keys(self, stream: str, results: Sequence[Record]) -> None:
+        """Raise Doubt if rows of a mirror share a key. A sink that publishes changes gets them all, with a warning."""
+        if len(collect_row_keys(results, self._key)) == len(results):
+            return
+        keyed = [record for record in results if all(record.get(name) is not None for name in self._key)]
+        if len(collect_row_keys(keyed, self._key)) == len(keyed):  # the sink rejects the rows without a key
+            return
+
+        notice = replace(KEY_COLLISION, table=stream) if self._mirrors else PLAIN_WARNING
+        problem = (
+            f"table {stream}: several rows have the same {', '.join(self._key)}, and a copy by that key has only one "
+            "of them"
+        )
+        self._task.notices.report(notice.attach(problem, (SET_KEY, " to the fields that identify a row")))
 
     def _explain_unknown_keys(self, rows: Batch, problem: str = "") -> Permanent:
         remedy = (rows.change and rows.change.old_rows_remedy) or "make the log hold whole old rows"

@@ -17,9 +17,10 @@ import msgspec
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.copies import CopyContext
 from collect_node._plugin.data import SinkContent
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.outcomes import STALE_ROWS
 from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHistory, Verifiable, WritesFiles
-from node.core.protocol.jobs import Job, JobKind, TaskPast, hash_position
+from node.core.protocol.jobs import Job, JobCounts, JobKind, TaskPast, hash_position
 from node.core.starts.answers import StartAction, TableStart
 from node.core.starts.decide import decide_start
 from node.execution.host.job_info import JobInfo
@@ -47,6 +48,7 @@ from node.execution.pipeline.other_writers import (
 )
 from node.execution.pipeline.provenance import (
     advance_provenance,
+    can_read_copy,
     clear_settled_rewind,
     compare_highest_values,
     infer_provenance,
@@ -72,6 +74,7 @@ from node.execution.pipeline.task_identity import (
     hash_transforms,
 )
 from plugins.catalog.capabilities import require_capability
+from plugins.catalog.traits import get_traits
 
 
 class ShardsLost(Retryable):
@@ -133,7 +136,7 @@ async def verify_sink(
     is_refresh = job.replaces and job.mode == "incremental"
     if is_refresh and await _has_stale_rows(info, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
-        plugins.notices.report(as_warning(describe_stale_rows(info)))
+        plugins.stale_sinks.add(index)
     # A command is starting over. If that fails, its next call returns to the identity of the published rows.
     if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
@@ -272,28 +275,72 @@ def _has_incremental_command(history: SinkHistory) -> bool:
     return any(other and other.is_command and other.run for other in others)
 
 
-def describe_stale_rows(info: JobInfo) -> str:
+def keeps_rows_in_refresh(info: JobInfo, index: int) -> bool:
+    """Check whether a sink stores one row for each key but cannot delete any, as with the hashes of Redis."""
+    table = info.spec.sink[index]
+    traits = info.get_sink_traits(index)
+    if get_traits(table).has_hashes:
+        return bool(table.get("hash"))
+    return table.get("mode") == "upsert" and not (traits.removes_rows or traits.stages_runs or traits.is_log)
+
+
+def describe_stale_rows(info: JobInfo, index: int) -> NoticeText:
     refresh = info.suggest_rerun().narrow(info.stream_name, at_site=bool(info.job.site))
-    return (
-        "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
-        f"has; to remove them, {refresh} once more"
+    if keeps_rows_in_refresh(info, index):
+        return STALE_ROWS.attach(
+            f"the {info.name_sink_step(index)} cannot delete, so this refresh keeps any rows that the source no "
+            "longer has",
+            ("to remove them, delete the copy there, and ", refresh),
+        )
+    return STALE_ROWS.attach(
+        "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer has",
+        ("to remove them, ", refresh, " once more"),
     )
 
 
-async def _has_stale_rows(info: JobInfo, index: int, sink: Verifiable, state: SinkState) -> bool:
-    """Check whether this refresh upserts among the rows of a run that was never published.
+async def report_stale_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
+    """After a refresh is published, report a gap if it has left earlier rows in place. This may shut the sink down.
 
-    A refresh replaces only a published result, but the rows of an upsert are visible before they are published.
+    There is none if a count shows that the copy has only the rows of this run.
+    """
+    if index not in plugins.stale_sinks:
+        return
+    stored = await count_published_rows(plugins, index, sink)
+    if stored is None or stored != counts.written:
+        plugins.notices.report(describe_stale_rows(plugins.info, index))
+
+
+async def count_published_rows(plugins: JobPlugins, index: int, sink: Sink) -> int | None:
+    """Count the rows of a copy, to compare them with those that the run has written. This shuts the sink down.
+
+    Returns None if the sink cannot be counted, or if the source may have delivered several versions of a row.
+    """
+    info = plugins.info
+    if info.source_class.repeats_keys or not (isinstance(sink, Comparable) and can_read_copy(info, index)):
+        return None
+    await sink.shutdown()  # the pool may have no second connection
+    try:
+        return await sink.count_copy(info.build_copy_context(index))
+    except Permanent:  # the run is published, and a user who may only write must not fail it
+        return None
+
+
+async def _has_stale_rows(info: JobInfo, index: int, sink: Verifiable, state: SinkState) -> bool:
+    """Check whether this refresh writes among earlier rows that it will not remove.
+
+    A refresh replaces only a published result, but the rows of an upsert are visible before they are published. And
+    some sinks remove nothing at all.
     """
     job = info.job
     known = state.identity
-    if known is None or state.history.run:
+    if known is None or info.captures_changes or not info.replayable:
         return False
-    if info.captures_changes or not (deduplicates_rows(info, index) and info.replayable):
-        return False
-
     if (known.generation, known.run) == (job.generation, job.sink_run):  # an earlier job of this run has looked
         return known.has_stale_rows
+
+    follows_unpublished_run = deduplicates_rows(info, index) and not state.history.run
+    if not (follows_unpublished_run or keeps_rows_in_refresh(info, index)):
+        return False
     return (await sink.read_content(job.key.task)).has_records
 
 

@@ -19,6 +19,8 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.notices import PLAIN_WARNING, NoticeText
+from collect_node._plugin.outcomes import UNAPPLIED_DELETES
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -37,7 +39,7 @@ from node.execution.host.dead_letters import DeadLetters, RejectionTracker, buil
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import verify_sink
 from node.execution.pipeline.traced_transforms import select_fields
-from node.execution.pipeline.versions import VersionFilter, create_version_filter
+from node.execution.pipeline.versions import VersionFilter, create_version_filter, may_read_edits
 from plugins.catalog.capabilities import AcceptsEncodedRows, BuffersRecords, require_capability
 from plugins.shared.records.json_batches import to_json_batch
 
@@ -46,19 +48,18 @@ class _RefusedRemovals(DeadLetters):
     """Handles the deletes that a sink refuses. They never become dead letters, whose replay would store them as rows.
 
     A key that does not fit its column matches no row, so that refusal is ignored. Any other, as by a foreign key
-    constraint, causes a warning.
+    constraint, is a gap.
     """
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
+    def __init__(self, report: Callable[[NoticeText], None]) -> None:
         super().__init__("", secrets=set())
-        self._warn = warn
+        self._report = report
 
     def add(self, batch: Batch, place: tuple[JobStep, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
         if code not in ("key", "type", "value"):
-            self._warn(
-                f"the {place[0]} refuses to delete a row that the transforms now drop, for example because of a "
-                'foreign key; find it with `collect diff`, or set on_delete = "soft_delete" in the sink'
-            )
+            problem = f"the {place[0]} refuses to delete a row that the transforms now drop, as for a foreign key"
+            remedy = 'find it with `collect diff`, or set on_delete = "soft_delete" in the sink'
+            self._report(UNAPPLIED_DELETES.attach(problem, remedy))
 
 
 @dataclass(slots=True, eq=False)
@@ -92,7 +93,7 @@ class ShardSink:
     versions: VersionFilter | None = None
     _uncommitted: list[RejectionTracker] = field(default_factory=list)
     _removals: list[RejectionTracker] = field(default_factory=list)
-    warn: Callable[[str], None] = lambda _: None
+    report: Callable[[NoticeText], None] = lambda _: None
     tables: set[str] = field(default_factory=set)
     """The tables of a change stream that have row batches in the next commit."""
     swaps: int = 0
@@ -138,7 +139,7 @@ class ShardSink:
             batch = await self.versions.drop_older_records(batch)
             self.versions.dropped = dropped  # they count as filtered already
             batch = msgspec.structs.replace(batch, records=select_fields(batch.records, batch.schema.key))
-        letters = _RefusedRemovals(self.warn)
+        letters = _RefusedRemovals(self.report)
         _, rejects = await self._deliver_batch(self.plugin.write, batch, letters)
         if self.plugin.refuses_at_commit:
             self._removals.append(rejects or RejectionTracker(letters, batch, self.step, self.ordinal))
@@ -257,7 +258,7 @@ class ShardSinks:
                 ordinal,
                 earlier_rejects,
                 versions=create_version_filter(self._plugins, index),
-                warn=self._plugins.notices.warn,
+                report=self._plugins.notices.report,
                 cipher=self._info.checkpoints,
             )
         )
@@ -391,7 +392,7 @@ class ShardSinks:
         return taken
 
     async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
-        """Delete the rows with the keys in `removal` from the sinks with these indexes. Warn if one cannot delete."""
+        """Delete the rows with the keys in `removal` from the sinks with these indexes. Report if one cannot delete."""
         for index in indexes:
             sink = self._sinks[index]
             if removal is None or not sink.active:
@@ -399,11 +400,14 @@ class ShardSinks:
             self.step = sink.step
             if self._info.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
                 await sink.remove_rows(removal if sink.plugin.typed else to_json_batch(removal, None))
-            else:
-                sink.warn(
+            elif may_read_edits(self._info):
+                # A log has each version of a row by design, so nothing in it is out of date.
+                notice = PLAIN_WARNING if self._info.get_sink_traits(index).is_log else UNAPPLIED_DELETES
+                problem = (
                     f"the {sink.step} cannot delete, so a row that the transforms now drop keeps its earlier version "
-                    'there; remove the filter, or set mode = "append" in the sink'
+                    "there"
                 )
+                sink.report(notice.attach(problem, 'remove the filter, or set mode = "append" in the sink'))
 
     async def commit(self, to: Checkpoint | None, on_refused: Callable[[int], Awaitable[None]]) -> None:
         """Commit in the order of the spec; without a checkpoint, flush. Raises PositionMoved.

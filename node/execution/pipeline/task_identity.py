@@ -47,7 +47,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         run, after: The run that began last, and the published run from whose cursor it began. A mesh that was restored
             may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
         keeps_rows: Whether the sink keeps rows that the source has deleted; see `JobInfo.keeps_deleted_rows`.
-        has_stale_rows: Whether this refresh upserts among the rows of a run that was never published.
+        has_stale_rows: Whether this refresh writes among earlier rows that it does not remove.
         topic_prefix: The sink's option `topic_prefix`.
         transforms, row_filter: Digests of the task's transforms and of its filter. None: the filter is unknown.
         mask_keys: The bindings that record which mask keys the rows were hashed with.

@@ -6,11 +6,11 @@ but what it writes itself, so it removes only those keys.
 
 The key of a dropped row is found by applying the transforms without their filters. An opaque transform, such as a
 Python function, is taken to leave the key as it is. Once it is seen to change one, the task remembers that, removes
-nothing any more, and warns instead. A row that a transform rejects keeps its earlier version.
+nothing any more, and reports a gap instead. A row that a transform rejects keeps its earlier version.
 
 A source without a primary key may repeat a key, and then its latest version decides. If the source has another primary
 key, several of its rows may share the key of the sink. A stored row is then only removed if it has the primary key of a
-dropped row. The run warns if it cannot tell, or if it removes a key that several rows of a table were seen to share.
+dropped row. The run stops before it removes a key that several rows of a table were seen to share.
 """
 
 import contextlib
@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from collect_node._data.values import to_json_value
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
+from collect_node._plugin.outcomes import KEY_COLLISION, UNAPPLIED_DELETES
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
 from node.execution.host.dead_letters import DeadLetters
@@ -38,14 +39,24 @@ from node.execution.pipeline.traced_transforms import (
     select_fields,
     take_records,
 )
-from node.execution.pipeline.versions import MAX_REMEMBERED_KEYS, is_older, list_values, parse_version, spell_names
+from node.execution.pipeline.versions import (
+    MAX_REMEMBERED_KEYS,
+    is_older,
+    list_values,
+    may_read_edits,
+    parse_version,
+    spell_names,
+)
 from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
 
 _CHANGED_KEY = "(a transform changes the key)"
 """The name under which `BoundNames` remembers that a transform changes the key of a stream."""
-_REPEATED_KEY = "(several rows have the same key)"
-"""The name under which `BoundNames` remembers that several rows of a stream share a key."""
+_REPEATED_KEY = "(several rows have the same {})"
+"""The name under which `BoundNames` remembers that several rows of a stream share a key.
+
+It has the fields of the key, so that choosing another key ends the stop.
+"""
 _PLAIN_CLASSES = (int, str, UUID)
 """The classes of values that every sink returns exactly as they were written."""
 
@@ -60,6 +71,7 @@ class FilteredRows:
         self._plugins = plugins
         self._info = info
         self._key = info.drop_site_field(key)
+        self._repeated_key = _REPEATED_KEY.format(", ".join(self._key))
         self._steps = info.bind_transforms()
         self._transforms = TracedTransforms(plugins)
         source = info.source_class
@@ -123,8 +135,8 @@ class FilteredRows:
             return result, None
 
         keys = await self._transforms.run_steps(lambda: self._map_keys(batch, stored))
-        if keys is None and drops_rows and not self._starts_empty:
-            self._warn_of_stale_rows("the key of such a row is unknown, because a transform computes it")
+        if keys is None and drops_rows and not self._starts_empty and may_read_edits(self._info):
+            self._report_stale_rows()
         if keys is None or not may_remove:
             return result, None
 
@@ -139,13 +151,13 @@ class FilteredRows:
         """Remember the keys that are written, and whether several rows of the source were seen to share one."""
         has_distinct_rows = has_key or self._reads_tables
         if has_distinct_rows and (len(stored) < len(result.records) or stored & self._passed):
-            self._plugins.binder.record_match(self._name_stream(batch), _REPEATED_KEY)
+            self._plugins.binder.record_match(self._name_stream(batch), self._repeated_key)
         self._remember_keys(stored)
 
     async def _select_removable_keys(
         self, batch: Batch, keys: Batch, gone: dict[RowKey, int], *, has_key: bool, is_unique: bool
     ) -> dict[RowKey, int]:
-        """Narrow the keys of dropped rows to those that the sinks must remove. Warn if other rows may share them.
+        """Narrow the keys of dropped rows to those that the sinks must remove. Raises Doubt if rows share them.
 
         `has_key`: the source has a primary key. `is_unique`: the key of the sink is unique in the source.
         """
@@ -159,14 +171,14 @@ class FilteredRows:
         if has_key:
             return await self._spare_other_rows(batch, keys, gone)
         if self._is_key_repeated(batch) and not self._asks_for_deletes:
-            self._warn_of_shared_key("is not unique in the source", 'set on_delete = "delete" if the latest row counts')
+            self._report_shared_key()
         return gone
 
     def _name_stream(self, batch: Batch) -> str:
         return self._info.stream_name or batch.stream
 
     def _is_key_repeated(self, batch: Batch) -> bool:
-        return self._plugins.binder.is_bound(self._name_stream(batch), _REPEATED_KEY)
+        return self._plugins.binder.is_bound(self._name_stream(batch), self._repeated_key)
 
     def _trace_fields(self, batch: Batch, names: tuple[str, ...]) -> list[str]:
         """Return the names of some fields after the transforms; `[]` if they may drop or change one."""
@@ -181,19 +193,22 @@ class FilteredRows:
     async def _spare_other_rows(self, batch: Batch, keys: Batch, gone: dict[RowKey, int]) -> dict[RowKey, int]:
         """Return `gone` without the keys whose stored row is the copy of another source row than the dropped one.
 
-        It reads those rows from the sink. If it cannot, it returns all of `gone`, with a warning if keys may be shared.
+        It reads those rows from the sink. If it cannot, it returns all of `gone`. Raises Doubt if keys are shared.
         """
         primary = self._trace_fields(batch, batch.schema.key)
         owners = await self._read_owners(batch.stream, keys, gone, primary)
         if owners is None:
-            if self._is_key_repeated(batch) or not self._transforms.derives_key(batch, batch.schema.key, self._key):
-                self._warn_of_shared_key("may not be unique in the source", "give it a unique index there")
+            if self._is_key_repeated(batch):
+                self._report_shared_key()
+            elif not self._transforms.derives_key(batch, batch.schema.key, self._key):
+                note = f"the key {', '.join(self._key)} has no unique index in the source, and is taken to be unique"
+                self._plugins.notices.report(as_note(note))
             return gone
 
         dropped = collect_row_keys(keys.records, [*self._key, *primary])
         own = {row_key for row_key, owner in owners.items() if (*row_key, *owner) in dropped}
         if own and self._is_key_repeated(batch):
-            self._warn_of_shared_key("is not unique in the source", "run the task with --reload to restore such rows")
+            self._report_shared_key()
         # A key without an owner has no stored row, so its removal cannot hit the copy of another row.
         return {row_key: index for row_key, index in gone.items() if row_key in own or row_key not in owners}
 
@@ -331,22 +346,21 @@ class FilteredRows:
             removes=True,
         )
 
-    def _warn_of_shared_key(self, problem: str, remedy: str) -> None:
-        self._plugins.notices.report(
-            as_warning(
-                f"the key {', '.join(self._key)} {problem}, so a row that the transforms now drop may have removed the "
-                f'copy of another row; choose a unique key, {remedy}, or set on_delete = "keep" in the sink'
-            )
+    def _report_shared_key(self) -> None:
+        problem = (
+            f"the key {', '.join(self._key)} is not unique in the source, and a row that the transforms now drop may "
+            "remove the copy of another row"
         )
+        remedy = 'choose a unique key, or set on_delete = "keep" in the sink'
+        self._plugins.notices.report(KEY_COLLISION.attach(problem, remedy))
 
-    def _warn_of_stale_rows(self, reason: str) -> None:
-        self._plugins.notices.report(
-            as_warning(
-                f"a row that the transforms now drop keeps its earlier version in the copy: {reason}; compute the key "
-                "with "
-                'the transform `fields`, or set on_delete = "keep" in the sink'
-            )
+    def _report_stale_rows(self) -> None:
+        problem = (
+            "a row that the transforms now drop keeps its earlier version in the copy: the key of such a row is "
+            "unknown, because a transform computes it"
         )
+        remedy = 'compute the key with the transform `fields`, or set on_delete = "keep" in the sink'
+        self._plugins.notices.report(UNAPPLIED_DELETES.attach(problem, remedy))
 
 
 def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[FilteredRows]:

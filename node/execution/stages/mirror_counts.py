@@ -3,7 +3,8 @@
 Added rows. A copy is counted once after its load. From then on, each insert and delete that the task writes changes
 that number, which is stored with the checkpoint. A copy with more rows has rows from elsewhere, which a new load or a
 TRUNCATE would delete. The number is only an estimate if a transform may drop or multiply rows, if there are dead
-letters, or if the table was never loaded. The load or the TRUNCATE then goes on with a warning.
+letters, or if the table was never loaded. The table then stops only if the copy has more rows than all inserts and
+updates can have added. Below that, the load or the TRUNCATE goes on with a warning.
 
 An emptied copy. `TableState.min_rows` is what a count has seen, less the deletes since. A copy was emptied if it has
 lost most of these rows, and has no more rows than the task has written since that count.
@@ -19,9 +20,10 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 
 from collect_node._plugin.changes import CHANGE, RowCount, TableState
 from collect_node._plugin.copies import ALL_ROWS, CopyContext
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note, as_warning
+from collect_node._plugin.outcomes import FOREIGN_ROWS
 from collect_node._plugin.tables import choose_on_delete
-from collect_node.plugin import Batch, Comparable, Permanent
+from collect_node.plugin import Batch, Comparable, Permanent, blame_table
 from collect_node.plurals import format_count
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.job_info import JobInfo
@@ -124,6 +126,8 @@ class MirrorCounts:
         self._is_locked = False
         self.accepts_gap = bool(plugins.info.job.past and plugins.info.job.past.accept_sink)
         """Whether the user has accepted the sink as it is, so that the next check treats no rows as lost."""
+        self.is_refresh = False
+        """Whether a site starts over, which the user has confirmed. Other sources do not ask in that case."""
         self._problems: dict[str, tuple[float, str]] = {}
         """A stopped table -> when it was counted, and why it is stopped."""
 
@@ -161,7 +165,13 @@ class MirrorCounts:
                     added=count.added + kinds["insert"],
                     removed=removed + kinds["delete"],
                     is_estimate=count.is_estimate or bool(self._count_letters()),
+                    max_rows=self._advance_max_rows(count, kinds),
                 )
+
+    def _advance_max_rows(self, count: RowCount, kinds: Counter[str]) -> int | None:
+        if count.max_rows is None or self._count_letters():  # a replay adds rows that nobody counts
+            return None
+        return (0 if kinds["truncate"] else count.max_rows) + kinds["insert"] + kinds["update"]
 
     async def count_new_copies(self, tables: Mapping[str, TableState], *, is_loaded: bool) -> None:
         """Count the sink's rows for each `live` table that has no count yet, and store the count in its `TableState`.
@@ -179,7 +189,8 @@ class MirrorCounts:
                     self._uncountable.add(table)
                 else:
                     is_exact = is_loaded and self._keeps_rows(table) and not self._count_letters()
-                    tables[table].count = RowCount(added=rows, is_estimate=not is_exact)
+                    max_rows = None if is_exact or self._count_letters() else rows
+                    tables[table].count = RowCount(added=rows, is_estimate=not is_exact, max_rows=max_rows)
                     tables[table].min_rows = rows
                     tables[table].writes = 0
 
@@ -221,16 +232,16 @@ class MirrorCounts:
     async def explain_added_rows(self, tables: Mapping[str, TableState], table: str, *, truncates: bool = False) -> str:
         """Say why the table must stop instead of deleting rows that others have added to its copy; "" if it need not.
 
-        If the count is uncertain, or the rows come from a site, it only warns and returns "". `truncates` says that the
-        rows would be deleted by a TRUNCATE of the source, and not by a new load.
+        If the count is uncertain, it only warns and returns "". `truncates` says that the rows would be deleted by a
+        TRUNCATE of the source, and not by a new load. For a site, it raises TableError instead of returning a reason.
         """
         count = tables[table].count
         cause = "its TRUNCATE" if truncates else "its new load"
         if self.deletes_rows and (table in self._uncountable or self._is_locked):
-            self._warn_of_deletion(table, f"the sink could not be counted before {cause}, which deletes any rows")
+            note = f"table {table}: its copy could not be counted before {cause}, which deletes rows of others too"
+            self._plugins.notices.report(as_note(note))
             return ""
-        # A table has a `status` if it is stopped or was dropped. An estimate must not keep it from being loaded again.
-        if count is None or (tables[table].status and count.is_estimate):
+        if count is None:
             return ""
 
         counted_at, problem = self._problems.get(table, (-math.inf, ""))
@@ -240,19 +251,30 @@ class MirrorCounts:
         expected = max(0, count.rows)
         if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
-        if count.is_estimate or self._info.job.site:  # a site has gone on already
-            self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
+        max_rows = count.max_rows if count.is_estimate else expected
+        if max_rows is None or stored <= max_rows or self.is_refresh:
+            if not tables[table].status:  # a stopped or dropped table has missed changes, which explains any count
+                self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
             return ""
 
-        stream = table if self._plugins.binder.has_several_streams else ""
-        need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
-        problem = (
-            f"{need}, but that would delete the rows that somebody else has added to its copy, "
-            f"{stored - expected:,} in all; move them to another table, or "
-            f"{self._info.suggest_rerun(stream=stream)} to give them up"
-        )
+        number = f"at least {stored - max_rows:,}" if count.is_estimate else f"{stored - max_rows:,} in all"
+        problem = self._refuse_deletion(table, number, truncates=truncates)
         self._problems[table] = self._now(), problem
         return problem
+
+    def _refuse_deletion(self, table: str, number: str, *, truncates: bool) -> str:
+        """Return the reason for which a table with added rows stops; "" if the user has dismissed that."""
+        notices = self._plugins.notices
+        need = "the source has emptied it with TRUNCATE" if truncates else "it must be loaded again"
+        problem = f"{need}, but that would delete the rows that somebody else has added to its copy, {number}"
+        if self._info.job.site or notices.rules.accepts(FOREIGN_ROWS):
+            with blame_table(table):  # a site has gone on already, so its delivery must be refused
+                notices.report(FOREIGN_ROWS.attach(problem, "move them to another table"))
+            return ""
+
+        refresh = self._info.suggest_rerun(stream=table if self._plugins.binder.has_several_streams else "")
+        dismissal = notices.rules.suggest_dismissal(FOREIGN_ROWS.kind)
+        return f"{problem}; move them to another table, or {refresh} to give them up. To accept this, {dismissal}"
 
     def _warn_of_deletion(self, table: str, deletion: str) -> None:
         self._plugins.notices.report(

@@ -50,7 +50,7 @@ class SiteMirrors:
             self._plugins.notices.report(as_warning(str(build_lost_rows_error(name, "site", refresh))))
 
     async def record_batch(self, head: Head, batch: Batch) -> None:
-        """Note a batch before it is written, and warn if it deletes rows that somebody else has added."""
+        """Note a batch before it is written. Raises TableError if it deletes rows that somebody else has added."""
         step = batch.change
         if step is None:
             return

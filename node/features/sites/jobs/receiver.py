@@ -34,7 +34,7 @@ from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
-from node.execution.pipeline.sink_check import describe_stale_rows
+from node.execution.pipeline.sink_check import describe_stale_rows, keeps_rows_in_refresh
 from node.execution.pipeline.sink_inputs import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
 from node.execution.remote import deliveries as wire
@@ -200,14 +200,15 @@ class _ReceivedRun:
         if run.changes and run.mode == "upsert":
             self._mirrors = SiteMirrors(self._plugins, lambda: self._head.refused, rules.selects_table)
             self._mirrors.counts.accepts_gap = begin.accepts
+            self._mirrors.counts.is_refresh = begin.starts_generation
         self._sink: ShardSink | None = None
         self._head = wire.Head(id=begin.after)
         self._gate = TableGate({}, {}, rules.selects_table)
         self._identity: SiteIdentity | None = None
         """To be stored before the run is opened."""
         self._is_open = self._is_closed_for_commits = False
-        self._follows_unpublished_run = False
-        """The sink has commits of an earlier run, but no published result that this run could replace."""
+        self._may_have_stale_rows = False
+        """The sink has rows of an earlier run that a refresh does not remove, as if that run was never published."""
         self._records = self._weight = 0
         self._spool: Spool | None = None
         """Set once the sink holds as much of a transaction as it can without a `flush`."""
@@ -223,7 +224,7 @@ class _ReceivedRun:
             JobStep("sink", spec.sink[0]["plugin"]),
             1 + len(spec.transform),
             None,
-            warn=self._plugins.notices.warn,
+            report=self._plugins.notices.report,
         )
         self._sink.after_reject = self._pacer.end_step
         if isinstance(plugin, Verifiable):
@@ -241,7 +242,9 @@ class _ReceivedRun:
         published = (history.generation, _parse_run(history.run))
         head = await self._find_head(plugin, [identity.run, identity.head_run, published])
         earlier_run = identity.head_run[1] if identity.run == this else head.run
-        self._follows_unpublished_run = bool(earlier_run) and not history.run
+        follows_unpublished_run = run.mode == "upsert" and not history.run
+        keeps_rows = follows_unpublished_run or keeps_rows_in_refresh(self._plugins.info, 0)
+        self._may_have_stale_rows = bool(earlier_run) and keeps_rows
 
         newest = max(identity.run, published)
         has_begun_without_commit = identity.run == this and this != (head.generation, head.run)
@@ -459,7 +462,7 @@ class _ReceivedRun:
         self._records = 0
         self._weight = 0
         self._letters.uncommitted = []
-        self._report_notices()
+        await self._report_notices()
         await self._session.flush()
 
         # The counts of the mirrors that this commit has replaced are stored with a second commit.
@@ -476,7 +479,10 @@ class _ReceivedRun:
         if new and stops:
             raise _SessionEnded
 
-    def _report_notices(self) -> None:
+    async def _report_notices(self) -> None:
+        # The run has ended at the site, and cannot become "partial" any more.
+        for gap in self._plugins.notices.take_new_gaps():
+            await self._plugins.notices.raise_alert(f"site {self._plugins.info.job.site}: {gap}", critical=True)
         if notices := self._plugins.notices.take_notices():
             changed = [f"{reason} ({format_count(count, 'value')})" for reason, (count, *_) in notices.changed.items()]
             if text := "; ".join((*notices.warnings, *changed)):  # a site keeps only the last notice of a stream
@@ -498,11 +504,11 @@ class _ReceivedRun:
             summary = replace(summary, replaces=False)
         run = self._run
         is_refresh = run.replaces and run.task_mode == "incremental" and not run.changes
-        if is_refresh and run.mode == "upsert" and self._follows_unpublished_run:
-            self._plugins.notices.report(as_warning(describe_stale_rows(self._plugins.info)))
+        if is_refresh and self._may_have_stale_rows:
+            self._plugins.notices.report(describe_stale_rows(self._plugins.info, 0))
 
         await self._sink.plugin.publish(summary)
-        self._report_notices()
+        await self._report_notices()
         self._session.send(wire.Published(publish.id, bool(self._head.records)))
 
     def _sweeps_absent_rows(self) -> bool:

@@ -8,7 +8,7 @@ import duckdb
 import openpyxl
 import pytest
 
-from tests.node.commands.copy.conftest import read_error, read_result, run_copy
+from tests.node.commands.copy.conftest import read_error, read_result
 from tests.node.commands.copy.sqlite_files import run_sql
 
 pytestmark = pytest.mark.costly
@@ -74,16 +74,25 @@ def test_one_label_for_all_tables_merges_them_too() -> None:
     assert SHARED in read_error(write_task(["id"], source=source, combine_streams=False))[1]
 
 
-def test_a_filter_may_leave_one_of_the_rows() -> None:
-    create_logs([1], [1])
-    (warning,) = read_result(*MERGE, "--key", "id", "--where", "region = 'r0'").warnings
-    assert "if both pass the filter" in warning
+def test_a_shared_key_stops_only_if_both_rows_pass_the_filter() -> None:
+    create_logs([1], [1, 2])
+    job = (*MERGE, "--key", "id", "--where", "region = 'r0' OR id = 2")
+    assert read_result(*job).warnings == []
+
+    run_sql("logs.db", "INSERT INTO log_0 VALUES (2, 'r0')")
+    _, message = read_error(*job)
+    assert SHARED in message
+    assert read_copy() == [("r0", 1), ("r1", 2)]
+    assert read_result(*job, "--set", message.rpartition("--set ")[2]).warnings == []
 
 
-def test_keys_that_a_function_may_change_are_reported() -> None:
+@pytest.mark.parametrize(("key", "code"), [("row['id']", 3), ("row['id'] + int(row['region'][1])", 0)])
+def test_keys_that_a_function_may_change_are_counted(key: str, code: int) -> None:
     create_logs([1], [1])
-    Path("steps.py").write_text("def keep(row):\n    return row\n")
-    assert "cannot be compared" in run_copy(*MERGE, "--key", "id", "--transform", "steps.py:keep").stderr
+    Path("steps.py").write_text(f"def keep(row):\n    return row | {{'id': {key}}}\n")
+    result = read_result(*MERGE, "--key", "id", "--transform", "steps.py:keep", code=code)
+    assert len(read_copy()) == (1 if code else 2)
+    assert ("1 of their rows were overwritten" in str(result.error), result.warnings) == (bool(code), [])
 
 
 @pytest.mark.parametrize("second_id", [1, 2])

@@ -309,9 +309,7 @@ async def test_a_history_tells_when_a_row_enters_and_leaves_its_filter(open_sour
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_old_rows", [False, True])
-async def test_a_key_that_rows_share_is_refused_or_reported(
-    open_source: Any, tmp_path: Path, *, has_old_rows: bool
-) -> None:
+async def test_a_key_that_rows_share_is_refused(open_source: Any, tmp_path: Path, *, has_old_rows: bool) -> None:
     source = open_source("postgresql_logical", [], has_old_rows=False)
     source.base.run("CREATE TABLE t (id int, line int, n int, PRIMARY KEY (id, line))")
     source.base.run(
@@ -321,7 +319,8 @@ async def test_a_key_that_rows_share_is_refused_or_reported(
     task = create_task(tmp_path, source, {"plugin": "sql", "path": "copy.db", "table": "{stream}"}, rules)
     report = await task.run_shard()
     if has_old_rows:
-        assert "several rows have the same id" in " ".join(report.counts.warnings)
+        assert "several rows have the same id" in report.error
+        assert 'expect.dismiss = "key-collision"' in report.error
     else:
         assert "the rows that share its key id" in report.error
 

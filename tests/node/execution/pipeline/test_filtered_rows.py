@@ -70,8 +70,11 @@ class Shop:
         rows = ", ".join(str((key, code or str(key + 100), n, self._version)) for key, n in values.items())
         self.query(f"INSERT OR REPLACE INTO t VALUES {rows}")
 
-    def run_task(self, step: dict[str, Any], sink: dict[str, Any], **more: Any) -> str:
-        """Run the task to its end, and return its warnings. The first call submits it."""
+    def run_task(self, step: dict[str, Any], sink: dict[str, Any], *, code: str = "", **more: Any) -> str:
+        """Run the task to its end, and return its warnings, or its error if that has this `code`.
+
+        The first call submits it.
+        """
         spec = {
             "name": self.name,
             "mode": "incremental",
@@ -89,8 +92,8 @@ class Shop:
         self._is_submitted = True
         run = self._client.get_task(self.name).run
         assert run is not None
-        assert not run.error, run.error
-        return " ".join(run.warnings)
+        assert run.error_code == code if code else not run.error, run.error
+        return run.error or " ".join(run.warnings)
 
 
 @pytest.fixture
@@ -140,7 +143,7 @@ def test_a_row_stays_if_the_user_asks_or_is_told(
     assert shop.run_task(step, sink) == ""
     before = shop.query("SELECT * FROM t", "copy.db")
     shop.set_rows({2: 0, 3: 0})
-    warnings = shop.run_task(step, sink)
+    warnings = shop.run_task(step, sink, code="gap" if "unknown" in warning else "")
     assert warning in warnings if warning else not warnings
     assert shop.query("SELECT * FROM t", "copy.db") == before
 
@@ -179,7 +182,7 @@ def test_a_dropped_row_spares_the_copy_of_another_row_with_its_key(shop: Shop) -
 
 
 @pytest.mark.parametrize("has_primary_key", [True, False])
-def test_the_removal_of_a_key_that_rows_share_is_reported(shop: Shop, *, has_primary_key: bool) -> None:
+def test_the_removal_of_a_key_that_rows_share_stops_the_table(shop: Shop, *, has_primary_key: bool) -> None:
     if not has_primary_key:
         shop.query("DROP TABLE t")
         shop.query("CREATE TABLE t (id INTEGER, code TEXT, n INTEGER, version INTEGER)")
@@ -187,19 +190,40 @@ def test_the_removal_of_a_key_that_rows_share_is_reported(shop: Shop, *, has_pri
     shop.set_rows({9: 0})
     assert shop.run_task(FILTER, {"key": ["code"]}) == ""
     shop.set_rows({2: 0}, code="shared")
-    assert "the key code is not unique" in shop.run_task(FILTER, {"key": ["code"]})
+    for _ in range(2):
+        assert "the key code is not unique" in shop.run_task(FILTER, {"key": ["code"]}, code="doubt")
+        assert shop.query("SELECT code FROM t", "copy.db") == [("shared",)]
 
 
 @pytest.mark.parametrize("has_index", [True, False])
-def test_a_copy_without_the_primary_key_needs_a_unique_index(shop: Shop, *, has_index: bool) -> None:
+def test_a_copy_without_the_primary_key_trusts_a_key_that_has_not_repeated(shop: Shop, *, has_index: bool) -> None:
     if has_index:
         shop.query("CREATE UNIQUE INDEX by_code ON t (code)")
     step = FILTER | {"drop": ["id"]}
     shop.set_rows({1: 5, 2: 5})
     shop.run_task(step, {"key": ["code"]})
     shop.set_rows({2: 0})
-    assert ("may not be unique" in shop.run_task(step, {"key": ["code"]})) != has_index
+    assert shop.run_task(step, {"key": ["code"]}) == ""
     assert shop.query("SELECT code FROM t", "copy.db") == [("101",)]
+
+
+def test_a_computed_key_is_no_gap_if_the_cursor_sees_no_edits(shop: Shop) -> None:
+    for values in ({1: 5}, {2: 0, 3: 5}):
+        shop.set_rows(values)
+        assert shop.run_task(use_python("shift"), {"key": ["id"]}, incremental={"field": "id"}) == ""
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_refresh_after_a_failed_first_run_is_partial_only_if_rows_stay(shop: Shop, *, deletes: bool) -> None:
+    step = use_fields(set={"a": 1})
+    shop.set_rows({1: 9, 2: 9})
+    with pytest.raises(AssertionError, match=r"expect\.records"):
+        shop.run_task(step, {}, expect={"records": 3})
+    shop.set_rows({3: 9, 4: 9})
+    shop.query(f"DELETE FROM t WHERE id = 2 AND {deletes}")
+    shop.refreshes = True
+    assert bool(shop.run_task(step, {}, code="gap" if deletes else "")) == deletes
+    assert shop.query("SELECT id FROM t", "copy.db") == [(1,), (2,), (3,), (4,)]
 
 
 def test_a_refresh_removes_the_filtered_rows_of_a_run_that_was_never_published(shop: Shop) -> None:
@@ -210,7 +234,7 @@ def test_a_refresh_removes_the_filtered_rows_of_a_run_that_was_never_published(s
     shop.set_rows({1: 0, 3: 9, 4: 9, 5: 9})
     shop.query("DELETE FROM t WHERE id = 2")
     shop.refreshes = True
-    warnings = shop.run_task(FILTER, {})
+    warnings = shop.run_task(FILTER, {}, code="gap")
     assert shop.query("SELECT id FROM t WHERE id <> 2", "copy.db") == shop.query("SELECT id FROM t WHERE n >= 5")
     assert "may keep those that the source no longer has" in warnings
     assert shop.run_task(FILTER, {}) == ""
