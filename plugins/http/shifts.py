@@ -31,10 +31,11 @@ MAX_KNOWN_ROWS = 200_000
 """The rows that are remembered, at about 150 bytes each. Beyond that, the older half is forgotten."""
 MAX_HELD_ROWS = 1000
 """If more rows repeat an id with other values, that field does not identify a row."""
-MAX_JOIN_REQUESTS = 12
+MAX_JOIN_REQUESTS = 30
 """The requests with which two neighbouring pages of a busy list must be seen without a gap between them."""
 MAX_STALLED_PAGES = 50
 """After so many pages in a row that new rows have filled with known ones, the end cannot be reached."""
+MAX_FALSE_ALARMS = 3
 MAX_SEARCHES = 3
 """How often all pages are searched for rows that a new order has hidden."""
 _ADDRESS_KEYS = ("page", "offset", "cursor", "url", "params")
@@ -155,7 +156,8 @@ class PageJoiner:
         self._totals = [] if trail.total is None else [trail.total]
         self._rise = 0
         """By how much the total has risen since the last page that had a new row."""
-        self._trusts_total = True
+        self._false_alarms = 0
+        """How often the total has fallen although the list stood still, as it does if it counts the remaining rows."""
         self._stalled_pages = 0
         self._taken = 0
         self._held: list[Any] = []
@@ -174,7 +176,8 @@ class PageJoiner:
         fresh = self._drop_repeats(page)
         # A page that is empty or refused may lack a total. It may have lost its rows to the page before.
         ends_early = page.next is None and page.total is None and not rows and state.get("read", 0) < (before or 0)
-        if page.is_numbered and self._trusts_total and not state.get("final") and (change < 0 or ends_early):
+        has_shrunk = (change < 0 or ends_early) and self._false_alarms < MAX_FALSE_ALARMS
+        if has_shrunk and page.is_numbered and not state.get("final"):
             fresh = await self._step_back(page, state, fresh) + fresh
 
         self._stalled_pages = self._stalled_pages + 1 if rows and not fresh and change > 0 else 0
@@ -317,14 +320,15 @@ class PageJoiner:
             if not set(map(_encode, earlier.items)).isdisjoint(map(_encode, later.items)):
                 return found
 
-            # An update may have pushed a row forward under the same total, so the second page is always read last. If
-            # deletes further down keep lowering its total, the totals of an earlier pair count after two such readings.
+            # An update may have pushed a row forward under the same total, so the second page must be read last. If
+            # deletes further down keep lowering its total, the totals of an earlier pair count after a whole round.
             readings = request % 3
             was_joined |= later.total >= earlier.total
-            if (readings and later.total >= earlier.total) or (readings == 2 and was_joined):
+            has_ended_round = request > 0 and not readings
+            if (readings and later.total >= earlier.total) or (has_ended_round and was_joined):
                 return found
-            if request == 3 and not has_changed:  # this total counts something else, such as the remaining rows
-                self._trusts_total = False
+            if has_ended_round and not has_changed:
+                self._false_alarms += 1
                 return found
 
             # The second page twice and then the first, to get out of step with a list that changes at each request.

@@ -148,7 +148,7 @@ async def test_a_total_that_counts_the_remaining_rows_costs_few_requests(api):
 
     api.handler = answer
     assert await read_numbers(api, "page") == list(range(100))
-    assert len(api.requests) <= 16
+    assert len(api.requests) <= 23
 
 
 @pytest.mark.parametrize("paging", PAGINGS)
