@@ -775,7 +775,7 @@ class Sink(Plugin[OptionsT]):
     """Internal. It turns the history of a source that `captures_changes` into events; see `changes`."""
     removes_rows: ClassVar[bool] = False
     """Internal. In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
-    "soft_delete". If its table has rows from elsewhere, it warns instead; see `tables.explain_kept_rows`."""
+    "soft_delete". If its table has rows from elsewhere, it calls `tables.report_kept_removals` instead."""
     stream_options: ClassVar[tuple[str, ...]] = ()
     """Internal. The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot."""
 

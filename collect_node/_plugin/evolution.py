@@ -62,7 +62,8 @@ from collect_node._plugin.context import PluginContext
 from collect_node._plugin.data import Batch, Columns, Record
 from collect_node._plugin.duplicate_keys import parses_json_text, report_duplicate_keys
 from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
-from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice, as_warning
+from collect_node._plugin.notices import ADDED_COLUMN, SCHEMA_CHANGE, WIDENED_COLUMN, Notice, as_note, as_warning
+from collect_node._plugin.outcomes import KEY_COLLISION
 from collect_node._plugin.remedies import SetOption
 from collect_node._plugin.time_zones import UTC, TableZones, ZoneUse, find_clock_change, needs_conversion
 
@@ -319,6 +320,8 @@ class SchemaEvolution:
         self._needs_text = needs_text
         self._source_names: set[str] = set()
         self._declared = Schema()
+        self._earlier_scales: dict[str, int] = {}
+        """The scale that each decimal key column had before it was widened for text keys."""
         self._changed_values: dict[tuple[str, str], int] = {}
         self._null_reasons: set[str] = set()
         self.schema = stored
@@ -829,14 +832,34 @@ class SchemaEvolution:
         gains_time = (earlier_type.kind, column.type.kind) == ("date", "datetime")
         if (gains_time or earlier_type.scale != column.type.scale) and str in map(type, values):
             self._context.report(
-                as_warning(
+                as_note(
                     f"the key column {column.name} was widened from {earlier_type} to {column.type}, which changes the "
                     f"spelling of its keys, so two keys may become one; {_KEY_REMEDY}"
                 )
             )
+            if earlier_type.kind == "decimal" and earlier_type.scale is not None:
+                self._earlier_scales.setdefault(column.name, earlier_type.scale)
+
+        if column.name in self._earlier_scales:
+            self._report_padded_keys(column, values, converted)
         count, misfits = _find_respelled_keys(values, converted, column.type)
         self._count_changed_values(column, RESPELLED_KEY, count)
         return misfits
+
+    def _report_padded_keys(self, column: Field, values: list[Any], converted: list[Any]) -> None:
+        """Raise Doubt for a key such as "1.10", if the rows from before its column was widened spell it "1.1"."""
+        scale = self._earlier_scales[column.name]
+        for text, value in zip(values, converted, strict=True):
+            if type(text) is str and isinstance(value, Decimal):
+                has_more_digits = len(text.partition(".")[2]) > scale
+                if has_more_digits and Decimal(f"{value:.{scale}f}") == value:
+                    problem = (
+                        f"the key column {column.name} holds numbers, so a new key such as '1.10' would take the row "
+                        "of an earlier '1.1'"
+                    )
+                    self._context.report(KEY_COLLISION.attach(problem, _KEY_REMEDY))
+                    del self._earlier_scales[column.name]  # it is dismissed, and one note is enough
+                    return
 
     def _choose_lossless_type(self, column: Field, wanted: Type) -> Type:
         """Return a type for the column that loses no stored value, in place of `wanted`; its own if there is none.

@@ -22,8 +22,7 @@ async def may_have_removed_rows(
     names = batch.schema.key
     keys = [[record.get(name) for name in names] for record in batch.records]
     has_plain_keys = all(type(value) in (int, str) for key in keys for value in key)
-    # Without `is_only_version`, this run may itself write a row with one of these keys.
-    if not (batch.is_only_version and has_plain_keys):
+    if not has_plain_keys:
         return True
 
     wanted = set(map(tuple, keys))

@@ -7,9 +7,12 @@ from msgspec.structs import replace
 
 from collect_node._data import types
 from collect_node._data.types import Field
-from collect_node._plugin.context import SITE
+from collect_node._plugin.context import SITE, PluginContext
+from collect_node._plugin.data import Batch
 from collect_node._plugin.errors import Permanent, Retryable
+from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
+from collect_node._plugin.outcomes import LOST_VALUES, UNAPPLIED_DELETES
 from collect_node._plugin.remedies import Phrase, SetOption
 
 RESERVED_NAME = "the name is reserved, so it was stored as {}"
@@ -134,7 +137,12 @@ def build_taken_error(place: str, owner: str) -> Permanent:
 
 
 def check_added_values(
-    place: str, filled: Iterable[str], warn: Callable[[str], None], *, is_own: bool, defaulted: Container[str] = ()
+    place: str,
+    filled: Iterable[str],
+    report: Callable[[NoticeText], None],
+    *,
+    is_own: bool,
+    defaulted: Container[str] = (),
 ) -> None:
     """Keep a new field of the source from overwriting a column that somebody else has added to the copy and filled.
 
@@ -145,7 +153,7 @@ def check_added_values(
     Args:
         place: The table as messages name it, such as `"table 'orders'"`.
         filled: The names of the new fields whose columns already have values.
-        warn: The function `PluginContext.warn`.
+        report: The function `PluginContext.report`.
         is_own: Whether the task has written all these rows. If not, an upsert is meant to overwrite their values, so
             there is only a warning. Do not call the function for the first run or for an append in that case.
         defaulted: The names of the columns that have a default in the database. Their values may be nobody's, so they
@@ -163,9 +171,11 @@ def check_added_values(
                 "rename that column there, or set it to NULL",
                 code="column",
             )
-        warn(
-            f"{problem}, which already has values in the copy, and those of matching rows are overwritten from now on; "
-            "if you need the remaining ones, copy them into another column"
+        report(
+            as_warning(
+                f"{problem}, which already has values in the copy, and those of matching rows are overwritten from now "
+                "on; if you need the remaining ones, copy them into another column"
+            )
         )
 
 
@@ -181,26 +191,44 @@ def explain_kept_rows(place: str, *, has_active_writer: bool = False) -> str:
         The text for `PluginContext.warn`, including the remedies.
 
     """
-    for_task = "give the task a table of its own"
-    remedy = Phrase("shared-table", for_task) if has_active_writer else Phrase("own-table", for_task)
+    return str(_describe_unapplied_deletes(place, has_active_writer=has_active_writer))
+
+
+def report_unapplied_deletes(context: PluginContext, place: str) -> None:
+    """Report the gap of a sink that does not carry out deletes, because its table also has rows from elsewhere."""
+    context.report(_describe_unapplied_deletes(place))
+
+
+def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is_stored: bool) -> None:
+    """Report a batch that `removes` rows from a shared table, and is skipped. `is_stored`: the table has such a row."""
+    if is_stored:
+        report_unapplied_deletes(context, place)
+    elif not batch.is_only_version:  # the run may still write a row with one of these keys
+        context.report(as_warning(explain_kept_rows(place)))
+
+
+def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) -> NoticeText:
+    table = Phrase("shared-table" if has_active_writer else "own-table", "give the task a table of its own")
     keep = SetOption("sink.on_delete", "keep", 'set on_delete = "keep" in the sink')
-    return (
-        f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has; {remedy}, "
-        f"or {keep}"
-    )
+    problem = f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has"
+    return UNAPPLIED_DELETES.attach(problem, (table, ", or ", keep))
 
 
-def explain_missed_deletes(place: str, rows: int, remedy: str = "") -> str:
-    """Return the warning of a sink whose first run with `on_delete` has left rows that its source does not have.
+def explain_missed_deletes(place: str, rows: int, replacement: str = "") -> NoticeText:
+    """Return the notice of a sink whose first run with `on_delete` has left rows that its source does not have.
 
-    `remedy`: how to replace all rows. Leave it out if the table is known to have other writers.
+    `replacement`: how to replace all rows. Leave it out if the table is known to have other writers. The rows may then
+    all be theirs, so the notice is a warning instead of a gap.
     """
-    alternative = f", or if nothing else writes there, {remedy}" if remedy else ""
     count = "1 row" if rows == 1 else f"{rows:,} rows"
-    return (
+    problem = (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
-        f"gone before it was set; find the latter with {Phrase('compare')} and delete them{alternative}"
+        "gone before it was set"
     )
+    remedy = f"find the latter with {Phrase('compare')} and delete them"
+    if not replacement:
+        return as_warning(f"{problem}; {remedy}")
+    return UNAPPLIED_DELETES.attach(problem, f"{remedy}, or if nothing else writes there, {replacement}")
 
 
 def is_site_field(name: str) -> bool:
@@ -220,11 +248,12 @@ def rename_site_in_key(key: Sequence[str]) -> tuple[str, ...]:
     return tuple(rename_reserved_field(name, key) if is_site_field(name) else name for name in key)
 
 
-def explain_lost_values(place: str, columns: Iterable[str]) -> str:
-    """Return the warning of a sink that has replaced rows with values in these columns, which it does not write."""
-    return (
-        f"{place} had values in {', '.join(sorted(columns))}, which this task does not write, and they were lost with "
-        "the replaced rows; give the sink a key and the table a unique index on it, or keep them in another table"
+def explain_lost_values(place: str, columns: Iterable[str]) -> NoticeText:
+    """Return the doubt of a sink that is about to replace rows with values in columns that it does not write."""
+    return LOST_VALUES.attach(
+        f"{place} has values in {', '.join(sorted(columns))}, which are not from the source and would be lost with the "
+        "replaced rows",
+        "give the sink a key and the table a unique index on it, or move these values to another table",
     )
 
 

@@ -28,6 +28,7 @@ from collect_node._plugin.copies import CopyContext, Repair, RowSelection, diges
 from collect_node._plugin.data import Batch, Bookmark, Checkpoint, Erasure, Record, RunSummary, SinkContext
 from collect_node._plugin.errors import Permanent, RecordError, RecordsRefused
 from collect_node._plugin.options import PluginUsage
+from collect_node._plugin.outcomes import Doubt
 from collect_node.plugin import Comparable, Erasable, Repairable, RoutesChanges, Sink
 from collect_node.plugin.testing import TASK_ID, make_context
 
@@ -569,7 +570,16 @@ async def _replace_annotated_rows(driver: SinkDriver, key: tuple[str, ...]) -> b
     assert not driver.warnings, f"empty columns need no warning: {driver.warnings}"
     if not driver.target.fill_column(TABLE, "memo", "mine"):
         return False
-    await driver.load(_build_rows({2: 2, 3: 2}), "replace", schema)
+    try:
+        await driver.load(_build_rows({2: 2, 3: 2}), "replace", schema)
+    except Doubt:
+        assert not key, "a key lets a sink keep the user's values"
+        driver.expect_rows({1: "mine", 2: "mine"}, "a run that stops keeps the user's values", "memo")
+        driver.target.fill_column(TABLE, "memo", None)
+        await driver.load(_build_rows({2: 2, 3: 2}), "replace", schema)
+    else:
+        is_told = any("memo" in text for text in driver.warnings)
+        assert key or is_told, "a sink must stop before it drops the user's values, or else warn of them"
     driver.expect_rows({2: 2, 3: 2}, "a run replaces the rows")
     return True
 
@@ -581,8 +591,7 @@ async def _check_replace_by_key(driver: SinkDriver) -> None:
 
 
 async def _check_replace_without_key(driver: SinkDriver) -> None:
-    if await _replace_annotated_rows(driver, ()):
-        assert any("memo" in text for text in driver.warnings), "a sink must warn of the user's values that it drops"
+    await _replace_annotated_rows(driver, ())
 
 
 _NOTED_SCHEMA = build_schema(_KEY, id="int64", v="int64", note="text")

@@ -41,7 +41,7 @@ class Table(msgspec.Struct, kw_only=True):
         partitioned_by: Its partition key as SQL.
         native: Column -> its type as SQL.
         computed: The columns that take no values.
-        defaulted: The columns that have a DEFAULT.
+        defaulted: Column -> its DEFAULT as SQL, if it has one.
         feeds: The materialized views that an insert into it would fill.
 
     """
@@ -55,7 +55,7 @@ class Table(msgspec.Struct, kw_only=True):
     schema: Schema = Schema()
     native: dict[str, str] = {}
     computed: set[str] = set()
-    defaulted: set[str] = set()
+    defaulted: dict[str, str] = {}
     feeds: list[str] = []
 
 
@@ -80,9 +80,9 @@ async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Tab
     if not tables:
         return tables
 
-    selected = "table, name, type, comment, is_in_sorting_key, default_kind"
+    selected = "table, name, type, comment, is_in_sorting_key, default_kind, default_expression"
     columns = f"SELECT {selected} FROM system.columns WHERE table {among} ORDER BY position"
-    for owner, name, native, comment, is_key, default in await db.fetch_rows(columns):
+    for owner, name, native, comment, is_key, default, expression in await db.fetch_rows(columns):
         table = tables.get(owner)
         if table is None or name.startswith(INTERNAL_PREFIX) or default == "EPHEMERAL":
             continue
@@ -92,7 +92,7 @@ async def describe_tables(db: Connection, names: Iterable[str]) -> dict[str, Tab
         if default in ("ALIAS", "MATERIALIZED"):
             table.computed.add(name)
         elif default == "DEFAULT":
-            table.defaulted.add(name)
+            table.defaulted[name] = expression
     return tables
 
 

@@ -18,8 +18,8 @@ from collect_node._plugin.copies import CopyContext, Repair, RowSelection, Store
 from collect_node._plugin.data import SinkContent
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.journal import TableChange
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import OptionProblem, PluginUsage
+from collect_node._plugin.outcomes import BYPASSED_VIEWS
 from collect_node._plugin.outdated import may_have_removed_rows, refuse_outdated_records
 from collect_node._plugin.tables import (
     STREAM_PLACEHOLDER,
@@ -27,8 +27,8 @@ from collect_node._plugin.tables import (
     HardDeleteOption,
     TableName,
     check_table_options,
-    explain_kept_rows,
     find_unsupported_deletes,
+    report_kept_removals,
 )
 from collect_node.plugin import (
     Batch,
@@ -180,8 +180,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
             await self._truncate_table(write)
         elif batch.removes and not self.context.scope and await self._has_foreign_rows(write.name):
             # `removes`: the records are the keys of rows to delete. Rows that others have written are never deleted.
-            if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
-                self.context.report(as_warning(explain_kept_rows(f"table {write.name!r}")))
+            is_stored = await may_have_removed_rows(batch, self._shard.task, self.read_copy)
+            report_kept_removals(self.context, f"table {write.name!r}", batch, is_stored=is_stored)
         else:
             stager = await self._get_stager(write)
 
@@ -269,10 +269,11 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
         stored = await find_storage(self._db, write.name)
         await self._preparer.claim_table(write, stored, only_checks=True)
         if stored is not None and stored.feeds:
-            problem = f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}"
-            self.context.report(
-                as_warning(f"{problem}, because they are moved and not inserted; make that view refreshable")
+            problem = (
+                f"the rows for table {write.name!r} do not reach the materialized view {stored.feeds[0]!r}, because "
+                "they are moved and not inserted"
             )
+            self.context.report(BYPASSED_VIEWS.attach(problem, "make that view refreshable"))
         stager = TableStager(self._preparer, write, is_mirror=self._is_mirror)
         self._stagers[write.name] = stager
 
@@ -358,7 +359,8 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
             state.loads[name] = load
 
         for name, write in self._swaps.items():
-            await self._record_swap(name, write, state)
+            with self._names.blame(name):
+                await self._record_swap(name, write, state)
 
     async def _record_swap(self, name: str, write: StagedWrite, state: State) -> None:
         """Add the transfer that replaces the table `name` by its load."""
@@ -371,7 +373,7 @@ class ClickHouseSink(Sink[ClickHouseSinkOptions], Verifiable, ReopensGenerations
             )
         await self._claim_mirror(name, write)
 
-        # Without a key, this only warns of the values that the user's columns lose.
+        # Without a key, this only reports the values that the user's columns would lose.
         replaced = StagedWrite(name, write.layout, (), replaces=True)
         await self._preparer.choose_kept_columns(replaced, await find_storage(self._db, name), [loaded], state)
 

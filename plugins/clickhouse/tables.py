@@ -17,13 +17,12 @@ from msgspec.structs import replace
 
 from collect_node._data import types
 from collect_node._plugin.evolution import build_twin_error
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import (
     OwnedByTask,
     build_foreign_rows_error,
     check_added_values,
-    explain_kept_rows,
     explain_lost_values,
+    report_unapplied_deletes,
 )
 from collect_node.plugin import Field, Permanent, PluginContext, Retryable
 from collect_node.plurals import format_count
@@ -50,6 +49,7 @@ from plugins.clickhouse.state import (
     Transfer,
     build_view,
 )
+from plugins.shared.tables.defaults import EXACT_KINDS, is_constant
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import is_shared_owner, name_shared_owner
 
@@ -207,7 +207,7 @@ class TablePreparer:
         if write.replaces and not write.may_merge:
             raise build_foreign_rows_error(f"table {write.name!r}")
         if write.replaces and self.context.options.on_delete == "delete":
-            self.context.report(as_warning(explain_kept_rows(f"table {write.name!r}")))
+            report_unapplied_deletes(self.context, f"table {write.name!r}")
         write.replaces = False
         write.starts_over = False
         self._check_structure(write, stored)
@@ -349,7 +349,23 @@ class TablePreparer:
         filled = await self._list_filled_columns(stored, [field for field in stored.schema.fields if field.name in new])
         owner = name_shared_owner(self.store.task) if self.context.scope else self.store.task
         if filled and await StateStore(self.db, "", name).is_only_writer(owner):
-            check_added_values(f"table {name!r}", filled, self.context.warn, is_own=True, defaulted=stored.defaulted)
+            fields = [field for field in stored.schema.fields if field.name in filled]
+            defaulted = set(filled).difference(await self._list_manual_columns(stored, fields))
+            check_added_values(f"table {name!r}", filled, self.context.report, is_own=True, defaulted=defaulted)
+
+    async def _list_manual_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
+        """List those of the columns that have values which no DEFAULT has supplied. Only a constant shows that."""
+        manual = await self._list_filled_columns(
+            stored, [field for field in fields if field.name not in stored.defaulted]
+        )
+        own = f" AND {self.db.scope_condition}" if self.context.scope else ""
+        for field in fields:
+            default = stored.defaulted.get(field.name, "")
+            if field.type.kind in EXACT_KINDS and is_constant(default):
+                differs = f"{quote_name(field.name)} != CAST({default}, {quote_text(stored.native[field.name])})"
+                if await self.db.count_rows(f"{quote_name(stored.name)} WHERE {differs}{own}"):
+                    manual.append(field.name)
+        return manual
 
     async def _list_filled_columns(self, stored: Table, fields: Sequence[Field]) -> list[str]:
         """List those of the columns that have values. A scope sees its own rows."""
@@ -363,7 +379,7 @@ class TablePreparer:
     async def choose_kept_columns(
         self, write: StagedWrite, stored: Table | None, staged: Sequence[Table], state: State
     ) -> list[str]:
-        """Return the user's columns whose values replaced rows keep by key. Warn of the values that are lost."""
+        """Return the user's columns whose values replaced rows keep by key. Raises Doubt if any would be lost."""
         # `state.written` lacks the table before the task's first write, when the user's columns cannot be told from its
         # own.
         if stored is None or not (write.replaces and staged and write.name in state.written):
@@ -373,10 +389,8 @@ class TablePreparer:
         if others and await self._can_match_rows(write, stored, staged):
             return [field.name for field in others]
 
-        # A column with a DEFAULT is filled by the server, so its values need not be anybody's work.
-        manual = [field for field in others if field.name not in stored.defaulted]
-        if filled := await self._list_filled_columns(stored, manual):
-            self.context.report(as_warning(explain_lost_values(f"table {write.name!r}", filled)))
+        if filled := await self._list_manual_columns(stored, others):
+            self.context.report(explain_lost_values(f"table {write.name!r}", filled))
         return []
 
     async def _can_match_rows(self, write: StagedWrite, stored: Table, staged: Sequence[Table]) -> bool:

@@ -18,6 +18,7 @@ from plugins.duckdb import types as duckdb_types
 from plugins.duckdb.definitions import read_definitions
 from plugins.duckdb.file import quote_text
 from plugins.duckdb.session import ArrowParameter, Session, bind_parameters, fetch_result
+from plugins.shared.tables.defaults import is_constant
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.sql.database import (
@@ -311,6 +312,10 @@ class DuckdbCatalog(DatabaseCatalog[Duckdb]):
             native=(duckdb_types.SYSTEM, plain if own.children else str(native)),
             driver_kind={"integer": own.kind, "number": "float64", "boolean": "boolean"}.get(kind, "text"),
         )
+
+    async def read_constant_defaults(self, schema: str | None, name: str) -> dict[str, str]:
+        columns = await self.read_view("columns", "column_name, column_default", schema, name)
+        return {column: default for column, default in columns if is_constant(default or "")}
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         described = "column_name, NOT is_nullable, column_default IS NOT NULL OR is_generated, is_generated, false"

@@ -2,12 +2,13 @@
 
 In Hadoop's layout, `vN.metadata.json` with the highest number is the current one. A catalog writes files such as
 `00007-UUID.metadata.json`, and only it knows which of them was committed. Without `version-hint.text`, the newest one
-is read with a warning. If the newest cannot be told, the user must name a file.
+is read with a note. If the newest cannot be told, the user must name a file.
 """
 
 import re
 from collections.abc import Callable, Sequence
 
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
 from collect_node.plugin import Permanent
 from plugins.iceberg.catalogs import CATALOG_PROPERTY, HINT_FILE, FolderCatalog, Version, index_versions
 from plugins.iceberg.files import TableFiles, normalize_location
@@ -19,10 +20,10 @@ _REMEDY = "name the metadata file in `path`, or the catalog in the option `catal
 class FolderReader(FolderCatalog):
     """It changes no file. `named`: the metadata file that the user has chosen, or ""."""
 
-    def __init__(self, files: TableFiles, named: str, warn: Callable[[str], None]) -> None:
+    def __init__(self, files: TableFiles, named: str, report: Callable[[NoticeText], None]) -> None:
         super().__init__(files)
         self._named = named
-        self._warn = warn
+        self._report = report
 
     def load(self) -> Version | None:
         names = [name for name in self.files.store.list_files("metadata") if name.endswith(METADATA_SUFFIX)]
@@ -34,7 +35,7 @@ class FolderReader(FolderCatalog):
         name = self._named or self._choose_file(names)
         version = self._read_file(name)
         if not self._named and index_versions([name]) and CATALOG_PROPERTY in version.metadata.properties:
-            self._warn_of_guess(name)
+            self._note_guess(name)
         self.files.location = normalize_location(version.metadata.location)  # the folder may have been moved
         return version
 
@@ -53,8 +54,10 @@ class FolderReader(FolderCatalog):
         hinted = next((name for name in numbers if hint in (name, name.removesuffix(METADATA_SUFFIX))), "")
         if hinted:
             if numbers[newest] > numbers[hinted]:
-                self._warn(
-                    f"{self.label}: {HINT_FILE} names {hinted}, which was read, but {newest} is newer; {_REMEDY}"
+                self._report(
+                    as_warning(
+                        f"{self.label}: {HINT_FILE} names {hinted}, which was read, but {newest} is newer; {_REMEDY}"
+                    )
                 )
             return hinted
 
@@ -62,7 +65,7 @@ class FolderReader(FolderCatalog):
         # histories.
         if versions or not numbers or not self._has_one_history(numbers):
             raise Permanent(f"{self.label}: several metadata files may be the current one; {_REMEDY}", code="catalog")
-        self._warn_of_guess(newest)
+        self._note_guess(newest)
         return newest
 
     def _has_one_history(self, numbers: dict[str, int]) -> bool:
@@ -73,9 +76,11 @@ class FolderReader(FolderCatalog):
         tables = {self._read_file(name).metadata.table_uuid for name in ends}
         return list(numbers.values()).count(highest) == 1 and len(tables) == 1
 
-    def _warn_of_guess(self, name: str) -> None:
-        self._warn(
-            f"{self.label}: "
-            f"the newest metadata file was read, {name}, but only the catalog of the table knows if it is current; "
-            f"{_REMEDY}"
+    def _note_guess(self, name: str) -> None:
+        self._report(
+            as_note(
+                f"{self.label}: "
+                f"the newest metadata file was read, {name}, but only the catalog of the table knows if it is current; "
+                f"{_REMEDY}"
+            )
         )

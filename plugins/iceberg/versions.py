@@ -54,7 +54,7 @@ class TableVersions:
         self._name = name_table(options, self._location)
         self._catalog: Catalog = FolderCatalog(self._files)
         if not writer:
-            self._catalog = FolderReader(self._files, metadata_file, context.warn)
+            self._catalog = FolderReader(self._files, metadata_file, context.report)
         if options is not None:
             self._catalog = (RestCatalog if options.is_rest else SqlCatalog)(self._files, context, options, self._name)
 

@@ -16,7 +16,6 @@ import pyarrow.compute as pc
 from collect_node._data import arrow, types
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.evolution import build_same_column_error
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import DELETED_AT, check_added_values, explain_lost_values
 from collect_node.grouping import group_by
 from collect_node.plugin import Field, Permanent, Schema, Type
@@ -153,7 +152,7 @@ def protect_added_values(table: LakeTable[Any], record: TableRecord, staged: Sta
             break
         for rows in read_rows(table, snapshot, file, arrow.to_arrow_schema(added)):
             filled.update(name for name in rows.column_names if rows[name].null_count < len(rows))
-    check_added_values(f"the table {table.options.path}", filled, table.context.warn, is_own=is_own)
+    check_added_values(f"the table {table.options.path}", filled, table.context.report, is_own=is_own)
 
 
 def _group_items(items: Iterable[Item], measure: Callable[[Item], int], limit: int) -> Iterator[list[Item]]:
@@ -246,15 +245,12 @@ class TableEdit:
         # `removes`: the deletes come from batches that ask to remove rows, so "keep" does not apply to them.
         self._on_delete = "delete" if pending.removes and pending.on_delete == "keep" else pending.on_delete
 
-        # In the columns that the task does not write, a new row keeps the values of the old row with its key.
-        marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
-        overwritten = {*written, *marks, *map(str.lower, staged.key)}
-        kept = [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
-
+        kept = self._list_kept_columns(pending, written)
         match_key = staged.key
         if pending.replaces:
             self._files = {}
-            match_key = staged.key or self._choose_match_key(staged, kept)
+            if not staged.key and self._list_filled_columns(staged, kept):
+                match_key = self._choose_match_key(staged, kept)
 
             # The exact types of the replaced rows no longer count, unless the rows of other scopes stay in the table.
             if not self._table.context.scope:
@@ -285,25 +281,37 @@ class TableEdit:
                 self._truncate_table()
             files = files[end + 1 :]
 
-    def _choose_match_key(self, staged: StagedRows, kept: Sequence[str]) -> Sequence[str]:
-        """Return the key by which replaced rows keep their values in the columns `kept`. Warn if there is none."""
-        if not (kept and staged.files):
-            return ()
-        filled: set[str] = set()
-        for file in self._stored.values():
-            for rows in self._read_rows(file, kept):
-                filled.update(name for name in kept if rows[name].null_count < len(rows))
-        if not filled:
-            return ()
+    def report_lost_values(self, pending: PendingCommit, written: Collection[str]) -> None:
+        """Raise Doubt if a commit that replaces all rows cannot keep the values in the user's columns."""
+        staged = pending.staged
+        kept = self._list_kept_columns(pending, [*written, *staged.written])
+        filled = self._list_filled_columns(staged, kept)
+        if filled and not self._choose_match_key(staged, kept):
+            self._table.context.report(explain_lost_values(f"the table {self._table.options.path}", filled))
 
-        # The primary key of the source will do, if the task writes its columns and it is unique in the table.
+    def _list_kept_columns(self, pending: PendingCommit, written: Collection[str]) -> list[str]:
+        """List the columns that the task does not write. There, a new row keeps the values of the row with its key."""
+        old = self._snapshot.schema.fields if self._snapshot else ()
+        marks = (DELETED_AT, CHANGE, CHANGED_AT) if pending.on_delete != "delete" else ()
+        overwritten = {*written, *marks, *map(str.lower, pending.staged.key)}
+        return [field.name for field in old if field.name.lower() not in overwritten and field in self._schema.fields]
+
+    def _list_filled_columns(self, staged: StagedRows, kept: Sequence[str]) -> set[str]:
+        """Return those of the columns `kept` that have values, if there are new rows that could take them."""
+        filled: set[str] = set()
+        if kept and staged.files:
+            for file in self._stored.values():
+                for rows in self._read_rows(file, kept):
+                    filled.update(name for name in kept if rows[name].null_count < len(rows))
+        return filled
+
+    def _choose_match_key(self, staged: StagedRows, kept: Sequence[str]) -> Sequence[str]:
+        """Return the primary key of the source, if the task writes its columns and it is unique in the table."""
         key = staged.source_key
         if key and set(key) <= set(self._arrow.names) - set(kept):
             keys = encode_keys(pa.concat_tables([self._read_columns(file, key) for file in self._stored.values()]), key)
             if pc.count_distinct(keys).as_py() == len(keys):
                 return key
-
-        self._table.context.report(as_warning(explain_lost_values(f"the table {self._table.options.path}", filled)))
         return ()
 
     def _widen_other_files(self) -> None:

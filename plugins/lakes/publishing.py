@@ -18,7 +18,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import advance_bookmarks
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import (
     Publication,
@@ -30,7 +29,7 @@ from collect_node._plugin.tables import (
     OnDelete,
     build_foreign_rows_error,
     choose_on_delete,
-    explain_kept_rows,
+    report_unapplied_deletes,
 )
 from collect_node.plugin import CollectError, Permanent, Retryable, RunSummary, blame_table
 from collect_node.plurals import format_count
@@ -39,7 +38,16 @@ from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes import pacing
 from plugins.lakes.exact_types import merge_exact_types
 from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
-from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
+from plugins.lakes.state import (
+    STATE_FOLDER,
+    UNCOMMITTED_CHANGES,
+    PendingCommit,
+    StagedFile,
+    StagedRows,
+    TableRecord,
+    TaskFolder,
+    TaskState,
+)
 from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
 MAX_COMMIT_ATTEMPTS = MAX_SCOPE_ATTEMPTS = 10
@@ -191,7 +199,7 @@ class TablePublisher:
     def release_changes(self, names: Collection[str], *, is_required: bool = False) -> TaskState:
         """Commit the waiting changes of these tables, and return the state.
 
-        If a table refuses them, they go on waiting with a warning, so that the other tables continue and a new load can
+        If a table refuses them, they go on waiting as a gap, so that the other tables continue and a new load can
         replace them. With `is_required`, it raises Permanent instead.
         """
 
@@ -205,7 +213,8 @@ class TablePublisher:
                 except Permanent as error:
                     if is_required:
                         raise
-                    self.get_table(name).context.report(as_warning(f"the last changes cannot be committed: {error}"))
+                    gap = replace(UNCOMMITTED_CHANGES, table=name)
+                    self.get_table(name).context.report(gap.attach(f"the last changes cannot be committed: {error}"))
             return state
 
         self.folder.state.update(make_pending)
@@ -228,7 +237,11 @@ class TablePublisher:
                 record = replace(record, is_owned=record.is_owned or is_empty)
             if clears and not is_empty and not self._is_only_writer(record):
                 commit = _spare_foreign_rows(table, commit)
-            choose_schema(table, snapshot, commit)  # only to raise its errors before the commit is pending
+
+            # Errors and doubts must come before the commit is pending, which moves the cursor.
+            schema = choose_schema(table, snapshot, commit)
+            if snapshot and record.marker and commit.replaces and not commit.staged.key:
+                TableEdit(table, snapshot, schema).report_lost_values(commit, record.written)
 
         new_columns = set(commit.staged.written) - set(record.written)
         if record.written and new_columns:
@@ -495,7 +508,7 @@ def _spare_foreign_rows(table: LakeTable[Any], commit: PendingCommit) -> Pending
     """Return a commit that only upserts. Raises Permanent for a mirror, and for rows without a key."""
     if commit.staged.key and not commit.continues:
         if commit.on_delete != "keep":
-            table.context.report(as_warning(explain_kept_rows(f"the table {table.options.path}")))
+            report_unapplied_deletes(table.context, f"the table {table.options.path}")
         files = [file for file in commit.staged.files if file not in TRUNCATION.files]
         return replace(commit, replaces=False, staged=replace(commit.staged, files=files))
     raise build_foreign_rows_error(f"the table {table.options.path}")

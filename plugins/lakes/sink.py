@@ -27,7 +27,7 @@ from collect_node._plugin.tables import (
     DELETED_AT,
     OnDelete,
     choose_on_delete,
-    explain_kept_rows,
+    report_kept_removals,
 )
 from collect_node.plugin import (
     Batch,
@@ -55,6 +55,7 @@ from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes import pacing
 from plugins.lakes.state import (
     STATE_FOLDER,
+    UNCOMMITTED_CHANGES,
     PendingCommit,
     ShardState,
     StagedRows,
@@ -359,8 +360,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             return True
         if record.is_owned and not await self._run(self._publisher.folder.list_other_writers):
             return True
-        if await may_have_removed_rows(batch, self._shard.task, self.read_copy):
-            self.context.report(as_warning(explain_kept_rows(f"the table {self.options.path}")))
+        is_stored = await may_have_removed_rows(batch, self._shard.task, self.read_copy)
+        report_kept_removals(self.context, f"the table {self.options.path}", batch, is_stored=is_stored)
         return False
 
     async def _apply_action(self, name: str, step: ChangeStep) -> None:
@@ -517,7 +518,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
                 await self._run(self._report_writes, state, self._publisher)
             except CollectError as error:
                 self.context.report(
-                    as_warning(f"the last changes are not in the tables yet, and the next run commits them: {error}")
+                    UNCOMMITTED_CHANGES.attach(
+                        f"the last changes are not in the tables yet: {error}", "the next run commits them"
+                    )
                 )
 
         for table in self._tables.values():  # otherwise its folder would stay open until a garbage collection

@@ -12,6 +12,7 @@
     secondaries  keeps the reads of a source in order, although members of a replica set lag
     changes      follows the change stream of a database, and loads its collections
     events       turns its events into changes with the values of their time
+    mixed_ids    finds documents that would share one row of a mirror
     server       checks that a server and its collections can be followed
     sink         writes documents and the shard's position
     group_commit stores the first runs of many small tasks together

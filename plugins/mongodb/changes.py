@@ -16,9 +16,12 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
+from bson.raw_bson import RawBSONDocument
+
 from collect_node._data.types import TEXT
 from collect_node._plugin.changes import ChangeContext, ChangePosition, ChangePreview
 from collect_node._plugin.options import Idle, InvalidOption, about
+from collect_node._plugin.outcomes import KEY_COLLISION
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectContext, Field, Permanent, PluginContext, Schema, Stream
 from plugins.changes.loads import MAX_READERS
@@ -38,6 +41,7 @@ from plugins.mongodb.events import (
     parse_event,
     to_timestamp,
 )
+from plugins.mongodb.mixed_ids import has_twin_id
 from plugins.mongodb.queries import get_comparison_type
 from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points
@@ -110,6 +114,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         """Whether events were returned after the last `Commit`."""
         self._followed: set[str] = set()
         self._page_sizes: dict[str, int] = {}
+        self._stores_text_ids = False
         self._id_types: dict[str, list[str]] = {}
         """A loaded collection -> up to two types that its `_id` has had. It is part of `ChangePosition.origin`."""
 
@@ -184,6 +189,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             position.origin = position.origin | self._server.replica_set
             self._log = position.log
             self._id_types = position.origin.setdefault("id_types", {})
+            self._stores_text_ids = context.changes.mirrors and context.accepts_columns
             self._decoder = EventDecoder(database, context, self.context)
             self._changes = context.changes
             await self._open_stream(self._log["token"])
@@ -272,7 +278,7 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             return await self._take_events(is_idle=is_idle)
         del pending[: len(taken)]
 
-        events = list[Event]()
+        events = await self._check_inserted_ids(taken)
         for event, change in zip(taken, changes, strict=True):
             if change is not None:
                 events += [*self._check_new_id(event), change]
@@ -310,6 +316,36 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
         if self._is_open or not is_new:
             return None
         return Commit(log, taken[-1].seconds if taken else None)
+
+    def _needs_twin_check(self, table: str) -> bool:
+        """Check whether a mirror stores the `_id` of a collection as text, and must not let two share a row."""
+        is_mixed = len(self._id_types.get(table, ())) > 1
+        is_dismissed = self.context.internal.notice_rules.accepts(KEY_COLLISION)
+        return is_mixed and self._stores_text_ids and not is_dismissed
+
+    async def _check_inserted_ids(self, events: Sequence[LogEvent]) -> list[Event]:
+        """Return a `Reload` if an insert would overwrite the row of another document. That load stops the table."""
+        inserted: dict[str, list[Any]] = {}
+        for event in events:
+            if event.operation == "insert" and self._needs_twin_check(event.collection):
+                inserted.setdefault(event.collection, []).append(event.raw["documentKey"]["_id"])
+        return [
+            Reload(name, "two of its _id values have the same text")
+            for name, ids in inserted.items()
+            if await has_twin_id(self._database[name], ids)
+        ]
+
+    async def _report_twin_ids(self, table: str, documents: Sequence[bytes]) -> None:
+        """Raise Doubt if a document of a page would share its row with another document."""
+        ids = [RawBSONDocument(document, RAW_OPTIONS)["_id"] for document in documents]
+        with translate_mongo_errors(self.options):
+            has_twin = await has_twin_id(self._database[table], [value for value in ids if not isinstance(value, str)])
+        if has_twin:
+            problem = (
+                f'collection {table} has _id values of several types with the same text, such as 1 and "1", whose '
+                "documents would share one row"
+            )
+            self.context.report(KEY_COLLISION.attach(problem, "give one of these documents another _id"))
 
     def _check_new_id(self, event: LogEvent) -> list[Event]:
         """Return a `Reload` if an insert gives the key of an SQL mirror another type.
@@ -378,11 +414,6 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             ends = [await raw.find_one({}, {"_id": 1}, sort=[("_id", order)]) for order in (1, -1)]
         known = self._id_types.setdefault(table, [])
         known[:] = list(dict.fromkeys([*known, *(_name_id_type(end) for end in ends if end)]))[:2]
-        if len(known) > 1 and self._changes.whole_transactions:
-            await self.context.alert(
-                f"collection {table} has _id values of several types, so its key is stored as text. Two documents "
-                'whose _id has the same text, such as 1 and "1", share one row'
-            )
         return [[low, high, False] for low, high in itertools.pairwise([None, *cuts, None])]
 
     async def read_page(self, table: str, part: Any, context: CollectContext) -> TablePage:
@@ -414,6 +445,9 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             is_unused = context.changes.whole_transactions and not id_types
             # The mirror of a collection that has never had a document still needs a column for its key.
             return TablePage([], Schema((Field("_id", TEXT, inferred=True),) if is_unused else (), KEY))
+
+        if self._needs_twin_check(table):
+            await self._report_twin_ids(table, documents)
 
         self._page_sizes[table] = max(1, context.batch_bytes * len(documents) // len(data))
         last = decode_native_document(documents[-1])

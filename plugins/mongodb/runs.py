@@ -6,7 +6,8 @@ its own position, so an older run cannot commit any more, and the shards of one 
 With `on_delete`, `_collect_keys` has each key that the task has written, with the last run that had it. A full run
 deletes or marks the documents of the other runs' keys. So documents from elsewhere stay, and none gets a version field.
 Another task that overwrites a document marks its key, so that the document stays.
-A run that starts over records its keys in any case, to count the documents that it leaves behind.
+A run that starts over records its keys in any case, to delete all other documents. In a collection that
+has documents from elsewhere, it can only count them.
 """
 
 import datetime as dt
@@ -15,6 +16,7 @@ from typing import Any
 
 from collect_node._plugin.context import Scope
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import STALE_ROWS
 from collect_node._plugin.runs import rank_run, require_current_run
 from collect_node._plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
@@ -25,7 +27,7 @@ from plugins.mongodb.scopes import DELETE_CHUNK, TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, RUNS, match_run
 from plugins.mongodb.upserts import Upsert, build_upsert, match_key
 from plugins.mongodb.values import RAW_OPTIONS
-from plugins.mongodb.verify import is_collection_shared, read_history, record_deletions
+from plugins.mongodb.verify import is_collection_shared, read_content, read_history, record_deletions
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 KEYS = f"{INTERNAL_PREFIX}keys"
@@ -72,7 +74,10 @@ async def track_refresh(collection: Collection, context: SinkContext) -> bool:
     tasks = collection.database[TASKS]
     task = _match_task(collection, context.task)
     if context.generation > (await read_history(collection, context.task)).generation:
-        await tasks.update_one(task, {"$set": {"refresh": context.generation}})
+        # Only the first shard can tell whether somebody else has added documents, because the run adds some too.
+        is_foreign = (await read_content(collection, context.task)).is_foreign
+        change = {"$set": {"refresh": context.generation, "refreshes_foreign": is_foreign}}
+        await tasks.update_one({**task, "refresh": {"$ne": context.generation}}, change)
     return await tasks.find_one({**task, "refresh": context.generation}) is not None
 
 
@@ -177,7 +182,7 @@ class SeenKeys:
         return count
 
     async def apply_on_delete(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
-        """Sweep after a complete full run. If `on_delete` is new to the task, warn of the documents that it misses."""
+        """Sweep after a complete full run. If `on_delete` is new to the task, report the documents that it misses."""
         tasks = self._collection.database[TASKS]
         task = _match_task(self._collection, run.task)
         if on_delete != "keep":
@@ -197,21 +202,36 @@ class SeenKeys:
                 await self._report_missed_deletes(run, on_delete, context)
         await tasks.update_one(task, {"$set": {"on_delete": on_delete}})
 
+    async def ends_refresh(self, run: RunSummary) -> bool:
+        """Tell whether this is the first complete run since the task has started over."""
+        task = {**_match_task(self._collection, run.task), "refresh": run.generation}
+        return run.complete and await self._collection.database[TASKS].find_one(task) is not None
+
     async def finish_refresh(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
-        """If the run has started over, warn of the documents that it has not written."""
+        """Delete or mark the documents that a run which `ends_refresh` has not written, or else report them."""
         tasks = self._collection.database[TASKS]
         task = {**_match_task(self._collection, run.task), "refresh": run.generation}
-        if not (run.complete and await tasks.find_one(task)):
-            return
-        if (kept := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            context.report(
-                as_warning(
-                    f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run "
-                    "did not copy, because an upsert into MongoDB does not remove them when it starts over; delete "
-                    f"them yourself, or, if nothing else writes there, empty the collection and {context.refresh}"
-                )
+        state = await tasks.find_one(task) or {}
+        is_shared = not context.scope and (
+            state.get("refreshes_foreign", True) or await is_collection_shared(self._collection, run.task)
+        )
+        kept = await self._count_unseen(run, on_delete, context.scope)
+
+        # In a shared collection, the documents are the others' unless this task has left some there unswept.
+        may_have_own = "upserted" in state and on_delete == "keep"
+        if kept > 0 and run.replaces and not is_shared:
+            await self.adopt_documents(context.scope)
+            unseen = {**self._owner, "run": {"$lt": run.run}}
+            await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")
+        elif kept > 0 and may_have_own:
+            problem = (
+                f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run did "
+                "not copy, because documents from elsewhere cannot be told from those that the source has deleted"
             )
-        await tasks.update_one(task, {"$unset": {"refresh": ""}})
+            remedy = ("delete the latter, or if nothing else writes there, empty the collection and ", context.refresh)
+            context.report(STALE_ROWS.attach(problem, remedy))
+
+        await tasks.update_one(task, {"$unset": {"refresh": "", "refreshes_foreign": ""}})
         if on_delete == "keep" and not await self.is_always_tracked():
             await self._keys.delete_many(self._owner)
 
@@ -225,9 +245,7 @@ class SeenKeys:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
             is_shared = await is_collection_shared(self._collection, run.task)
             remedy = "" if is_shared else f"empty the collection and {context.refresh}"
-            context.report(
-                as_warning(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
-            )
+            context.report(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:
         """Delete or mark the documents whose keys match `unseen`. If a newer run has begun, it is left to that run."""

@@ -30,7 +30,6 @@ from collect_node._plugin.bookmarks import occurs_in_bookmarks
 from collect_node._plugin.changes import CHANGE, CHANGE_FIELDS
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import SinkContent
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about
 from collect_node._plugin.runs import (
     encode_position,
@@ -42,8 +41,8 @@ from collect_node._plugin.tables import (
     OnDeleteOption,
     build_shared_expiry_error,
     choose_on_delete,
-    explain_kept_rows,
     find_ignored_deletes,
+    report_kept_removals,
 )
 from collect_node.plugin import (
     Batch,
@@ -256,8 +255,10 @@ class MongoSink(
                 self._has_joined or await verify.has_other_writer(self._collection, self._context.task)
             )
             if is_shared:  # the documents may be another writer's, so they stay
-                if not batch.is_only_version or await self._upserts.may_have_keys(upserts):
-                    self.context.report(as_warning(explain_kept_rows(f"the collection {self._collection.name!r}")))
+                is_stored = await self._upserts.may_have_keys(upserts)
+                report_kept_removals(
+                    self.context, f"the collection {self._collection.name!r}", batch, is_stored=is_stored
+                )
                 return
             removals = await self._upserts.build_removals([upsert.key for upsert in upserts], is_soft=is_soft)
             await verify.record_deletions(self._collection, 0 if is_soft else len(removals))
@@ -337,7 +338,9 @@ class MongoSink(
                 on_delete = choose_on_delete(self.options.on_delete, changes=False)
                 async with marks.track_marked_rows(may_delete=on_delete != "keep"):
                     await seen_keys.apply_on_delete(run, on_delete, self.context)
-                await seen_keys.finish_refresh(run, on_delete, self.context)
+                if await seen_keys.ends_refresh(run):
+                    async with marks.track_marked_rows(may_delete=True):
+                        await seen_keys.finish_refresh(run, on_delete, self.context)
             await verify.record_published_count(collection, run, self.context.scope)
             await marks.publish_marks(run)
 

@@ -222,7 +222,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         if boundary.state != last:
             self.source_state[collection.name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(collection.name, since.field):
-            await self.context.alert(loss, critical=True)
+            self.context.report(loss)
         ordinary = msgspec.structs.replace(
             window, bound=boundary.end, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
         )

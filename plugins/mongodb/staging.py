@@ -26,7 +26,6 @@ from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
 from collect_node._plugin.context import Scope
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import (
     Publication,
@@ -40,7 +39,7 @@ from collect_node.plugin import Checkpoint, PluginContext, Retryable, RunSummary
 from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
-from plugins.mongodb.upserts import FIELDS, UpsertCollection, build_operation, build_upsert, select_fields
+from plugins.mongodb.upserts import FIELDS, UpsertCollection, build_operation, build_upsert, match_filled, select_fields
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
@@ -145,11 +144,12 @@ async def _publish_staged_records(
     if replaces and not scope and await _has_foreign_documents(collection, run.task, is_first=is_first):
         raise build_foreign_rows_error(f"the collection {collection.name!r}")
 
+    has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
+    kept = await _plan_kept_values(collection, run, plugin) if replaces and has_own_documents else []
+
     if bookmarks:
         await bookmarks.commit_run(run, is_staged=True, replaces=replaces and not scope)
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
-    has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
-    kept = await _plan_kept_values(collection, run, plugin) if replaces and has_own_documents else []
     is_moved = await _move_staged_records(collection, run, run_document, scope, replaces=replaces, kept=kept)
     if not (is_moved and run.complete):
         return
@@ -180,7 +180,7 @@ async def _has_foreign_documents(collection: Collection, task: str, *, is_first:
 
 
 async def _plan_kept_values(collection: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
-    """Return the steps that give each record the user's fields of the document that it replaces, or else warn."""
+    """Return the steps that give each record the user's fields of the document that it replaces, or raise Doubt."""
     others = await UpsertCollection(collection, run.task, plugin).find_other_fields(match_scope(plugin.scope))
     if not others:
         return []
@@ -199,7 +199,9 @@ async def _plan_kept_values(collection: Collection, run: RunSummary, plugin: Plu
     # Values are carried over only by a unique field that the new records have, and not in a collection that scopes
     # (such as sites) share.
     if key is None or plugin.scope:
-        plugin.report(as_warning(explain_lost_values(f"the collection {collection.name!r}", others)))
+        own = match_scope(plugin.scope)
+        if filled := [name for name in others if await collection.find_one({"$and": [own, match_filled(name)]})]:
+            plugin.report(explain_lost_values(f"the collection {collection.name!r}", filled))
         return []
     old_values = {"$ifNull": [select_fields(others, {"$arrayElemAt": ["$old", 0]}), {}]}
     return [

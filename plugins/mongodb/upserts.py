@@ -65,7 +65,7 @@ def match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
             yield {field: {"$in": [key[field] for key in keys]} for field in keys[0]}
 
 
-def _match_filled(name: str) -> dict[str, Any]:
+def match_filled(name: str) -> dict[str, Any]:
     """Match the documents with a value in a top-level field. A plain filter would take a dot for a path."""
     if name and "." not in name:
         return {"$or": [{name: {"$ne": None}}, {name: {"$type": "array"}}]}
@@ -135,7 +135,9 @@ class UpsertCollection:
 
             # `joined` and `shared` both say that the collection had documents from elsewhere when the task came.
             is_only_writer = await tasks.count_documents({"collection": self.collection.name}, limit=2) == 1
-            is_own = is_only_writer and not (own.get("joined") or own.get("shared"))
+            has_joined = own.get("joined") or own.get("shared")
+            # A mirror protects the user's fields even then.
+            is_own = is_only_writer and bool(own.get("mirrored") or not has_joined)
 
         written = await self.read_written_fields()
         if written is None and (self.context.scope or not is_own):
@@ -145,12 +147,12 @@ class UpsertCollection:
         documents = self.collection.with_options(codec_options=RAW_OPTIONS)
         scope = match_scope(self.context.scope)
         while new:
-            document = await documents.find_one({**scope, "$or": list(map(_match_filled, new))})
+            document = await documents.find_one({**scope, "$or": list(map(match_filled, new))})
             if document is None:
                 return
             written = await self.read_written_fields() or set()  # another shard may have begun to write them
             filled = {name for name in new - written if name in document and document[name] is not None}
-            check_added_values(f"the collection {self.collection.name!r}", filled, self.context.warn, is_own=is_own)
+            check_added_values(f"the collection {self.collection.name!r}", filled, self.context.report, is_own=is_own)
             if new.isdisjoint(written | filled):
                 return
             new -= written | filled

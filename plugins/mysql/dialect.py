@@ -909,6 +909,15 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             await prepared.close()
         return [_declare_column(self._describe_column(field), _build_declaration(field)) for field in result.fields]
 
+    async def read_constant_defaults(self, schema: str | None, name: str) -> dict[str, str]:
+        shown = await self._db.fetch_rows(f"SHOW COLUMNS FROM {self._db.quote_table(schema, name)}")
+        # MySQL marks an expression in `extra`. MariaDB shows only its text, in which a function has parentheses.
+        return {
+            column: f"DEFAULT({self._db.quote_name(column)})"
+            for column, _, _, _, default, extra in shown
+            if default is not None and "(" not in str(default) and not extra
+        }
+
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self._db.quote_table(schema, name)
         shown, indexes, triggers = await self._db.gather(

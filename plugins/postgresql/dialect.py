@@ -53,6 +53,7 @@ from plugins.postgresql.survey import survey_tables
 from plugins.postgresql.wire import parse_type_modifiers, record_messages, split_results
 from plugins.shared.network.tunnel import TunnelLoop
 from plugins.shared.reading import row_security
+from plugins.shared.tables.defaults import is_constant
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
 from plugins.sql.coercion import ValueCheck, build_fraction_check
@@ -741,6 +742,10 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
             for (name, _, _, dimensions), resolved in zip(columns, types, strict=True)
         ]
 
+    async def read_constant_defaults(self, schema: str | None, name: str) -> dict[str, str]:
+        columns = await self._db.fetch_rows(_COMPARABLE_DEFAULTS, self._db.quote_table(schema, name))
+        return {column: f"CAST({default} AS {kind})" for column, kind, default in columns if is_constant(default)}
+
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         quoted = self._db.quote_table(schema, name)
         [[columns, unique, triggers, has_hidden_defaults]] = await self._db.fetch_rows(_WRITE_RULES, quoted)
@@ -1346,6 +1351,13 @@ WHERE (strpos(query, '{comment}') = 1 OR pid IN (
 """Ends the transactions of sinks with the same target that have stalled in the middle of a statement, for example
 during COPY. No timeout of the server applies while it waits for the rest of a statement. A mere count that stalls
 after the server has parsed it keeps its lock too, which blocks each later ALTER TABLE.
+"""
+_COMPARABLE_DEFAULTS = f"""
+    SELECT a.attname::text, format_type(a.atttypid, a.atttypmod), pg_get_expr(d.adbin, d.adrelid)
+    FROM pg_attrdef d
+    JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum
+    JOIN pg_type t ON t.oid = a.atttypid
+    WHERE d.adrelid = to_regclass({PLACEHOLDER}) AND t.typcategory IN ('B', 'E', 'N', 'S')
 """
 _WRITE_RULES = StableStatement(f"""
 SELECT to_json(ARRAY(

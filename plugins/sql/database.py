@@ -795,6 +795,10 @@ class DatabaseCatalog(DatabaseRole[D_co]):
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         """Read the rules of a table that exists."""
 
+    async def read_constant_defaults(self, schema: str | None, name: str) -> dict[str, str]:  # noqa: ARG002 -- none is known
+        """Map each column whose default is a constant to SQL for that value."""
+        return {}
+
     @abc.abstractmethod
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         """Read the foreign keys of a table, or with `incoming` those that refer to it.

@@ -8,9 +8,10 @@
     cursors     chooses the rows of an incremental run
     reading     describes and reads tables
     state       stores positions and staged rows, and lets one writer work at a time
+    definitions finds the triggers and grants of a table
     tables      creates and changes destination tables, and writes their rows
     writing     converts batches, commits them, and publishes runs
 
-May import `plugins.shared`. The last six modules import SQLAlchemy, so the first three import them
+May import `plugins.shared`. The last seven modules import SQLAlchemy, so the first three import them
 only when a plugin connects.
 """

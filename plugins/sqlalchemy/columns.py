@@ -205,6 +205,19 @@ def may_lose_digits(column: sa.Column[Any], dialect: sa.Dialect) -> bool:
     return isinstance(column.type, sa.DateTime | sa.Time) and not is_coarse and (digits is None or digits > 6)
 
 
+def match_lost_digits(column: sa.Column[Any], dialect: sa.Dialect) -> sa.ColumnElement[bool] | None:
+    """Match the rows whose time is finer than a microsecond. Returns None if the database has no known test."""
+    match get_system(dialect):
+        case "mssql":
+            return sa.extract("nanosecond", column) % 1000 != 0
+        case "oracle":
+            return sa.func.mod(sa.extract("second", column) * 1_000_000, 1) != 0
+        case "sqlite":
+            patterns = (f"*.{'[0-9]' * digits}[1-9]*" for digits in (6, 7, 8))
+            return sa.or_(*(sa.func.glob(pattern, column) == 1 for pattern in patterns))
+    return None
+
+
 def find_rounded_documents(column: Field, values: Sequence[Any]) -> dict[int, str]:
     """Return the index and the reason of each value with a number that a JSON column of MySQL cannot hold."""
     reasons = {}

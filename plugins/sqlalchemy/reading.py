@@ -16,7 +16,8 @@ import sqlalchemy as sa
 from collect_node._data.exact_json import to_json
 from collect_node._data.values import to_json_value
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
+from collect_node._plugin.outcomes import LOST_DIGITS
 from collect_node.plugin import Batch, CollectContext, Permanent, PluginContext, Record, Schema, Since
 from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.shared.tables.names import INTERNAL_PREFIX
@@ -26,6 +27,7 @@ from plugins.sqlalchemy.columns import (
     describe_column,
     dump_value,
     get_system,
+    match_lost_digits,
     may_lose_digits,
     select_records,
 )
@@ -104,15 +106,19 @@ class TableReader:
         self.schema = describe_table(db, table)
         self._fields = self.schema.index_fields()
 
-    def _warn_of_lost_digits(self) -> None:
-        names = ", ".join(repr(column.name) for column in self._table.c if may_lose_digits(column, self._db.dialect))
-        if names:
-            self._context.report(
-                as_warning(
-                    f"times are read to the microsecond, so any further digits in {names} of {self._name!r} are lost; "
-                    "to keep them, read a view that converts these columns to text"
-                )
-            )
+    def _report_lost_digits(self, query: sa.Select[Any]) -> None:
+        """Raise Doubt if a selected row has a time that is finer than a microsecond."""
+        remedy = "to keep them, read a view that converts this column to text"
+        for column in self._table.c:
+            if not may_lose_digits(column, self._db.dialect):
+                continue
+            digits = f"further digits in {column.name!r} of {self._name!r}"
+            is_finer = match_lost_digits(column, self._db.dialect)
+            if is_finer is None:
+                self._context.report(as_note(f"times are read to the microsecond, so any {digits} are lost; {remedy}"))
+            elif self._db.execute(query.order_by(None).where(is_finer).limit(1)).first() is not None:
+                problem = f"times are read to the microsecond, and the {digits} would be lost"
+                self._context.report(LOST_DIGITS.attach(problem, remedy))
 
     def open_cursor(self, since: Since) -> TableCursor:
         return TableCursor(self._db, self._table, self.schema, since)
@@ -137,7 +143,7 @@ class TableReader:
             query = query.where(select_after(key, last))
             if since is None:
                 self._context.report(
-                    as_warning(f"the reading of {self._name!r} was resumed, so its rows are not of one moment")
+                    as_note(f"the reading of {self._name!r} was resumed, so its rows are not of one moment")
                 )
         return query
 
@@ -149,9 +155,10 @@ class TableReader:
         count = (position or {}).get("rows", 0)
         since = context.request.since
         cursor = since and self.open_cursor(since)
-        self._warn_of_lost_digits()
+        query = self._select_shard(context)
+        self._report_lost_digits(query)
 
-        with contextlib.closing(select_records(self._db, self._select_shard(context), self.schema)) as selected:
+        with contextlib.closing(select_records(self._db, query, self.schema)) as selected:
             records = cursor.filter_records(selected, context.shard.end) if cursor else selected
 
             # Without an exact key, skip the rows that were read before, and check that they are still the same.

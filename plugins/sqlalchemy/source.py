@@ -105,7 +105,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):
-            await self.context.alert(loss, critical=True)
+            self.context.report(loss)
         return [ShardPlan(key="0", end=end, restarts=True, columns=columns)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:

@@ -22,10 +22,12 @@ from collect_node._data.values import build_converter
 from collect_node._plugin.copies import BATCH_BYTES
 from collect_node._plugin.evolution import build_twin_error
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import LOST_DEFINITIONS
 from collect_node._plugin.tables import (
     merge_fields,
 )
 from collect_node.plugin import Field, Permanent, PluginContext, Record, Schema
+from plugins.shared.tables.defaults import is_constant
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import (
     build_collation_error,
@@ -35,6 +37,7 @@ from plugins.shared.tables.scopes import (
 )
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import describe_error
+from plugins.sqlalchemy.definitions import has_triggers_or_grants
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
 from plugins.sqlalchemy.state import Chunk, CommitFirst, DestinationState, DestinationStore, SinkTableState
 
@@ -241,6 +244,7 @@ class DestinationTable:
                 code="schema-changed",
             )
 
+        self._report_lost_definitions(table)
         self._create_table(f"{INTERNAL_PREFIX}{self._store.destination}", wanted, is_trial=True)
         records = iter(()) if starts_over else select_records(self._db, sa.select(table), self.schema)
         for rows, _ in split_records(records, 10_000, BATCH_BYTES):
@@ -251,9 +255,16 @@ class DestinationTable:
         own.columns = wanted.columns
         own.key = wanted.key
         own.step = "create"
-        self._context.report(
-            as_warning(f"table {self.name!r} was created again with new columns; restore its grants and triggers")
-        )
+
+    def _report_lost_definitions(self, table: sa.Table) -> None:
+        """Raise Doubt if the table has triggers or grants, which would be dropped with it."""
+        has_definitions = has_triggers_or_grants(self._db, table)
+        if has_definitions is None:
+            text = f"table {self.name!r} was created again with new columns; restore its grants and triggers"
+            self._context.report(as_warning(text))
+        elif has_definitions:
+            problem = f"table {self.name!r} must be created again with new columns, which drops its grants and triggers"
+            self._context.report(LOST_DEFINITIONS.attach(problem, "remove them, and restore them after the next run"))
 
     def _continue_creation(self, fields: list[Field], key: Sequence[str]) -> None:
         own = self.own
@@ -367,8 +378,7 @@ class DestinationTable:
         """List the columns that have values, although no default, no earlier run and none of the chunks fills them."""
         own = self._state.get_task(task).filled.get(self.name, ())
         others = [self._columns[name.lower()] for name in sorted(self.foreign) if name.lower() not in own]
-        manual = [column for column in others if column.server_default is None and not column.primary_key]
-        filled = [column.name for column in manual if self._has_values(column)]
+        filled = [column.name for column in others if not column.primary_key and self._has_manual_values(column)]
         written = {field.name.lower() for chunk in chunks for field in chunk.fields} if filled else set()
         return [name for name in filled if name.lower() not in written]
 
@@ -397,6 +407,17 @@ class DestinationTable:
 
     def list_defaulted_columns(self) -> list[str]:
         return [column.name for column in self._columns.values() if column.server_default is not None]
+
+    def _has_manual_values(self, column: sa.Column[Any]) -> bool:
+        """Check for values that the default of a column has not supplied. Only a constant default shows that."""
+        if column.server_default is None:
+            return self._has_values(column)
+        default = str(getattr(column.server_default, "arg", ""))
+        is_comparable = isinstance(column.type, sa.Boolean | sa.Integer) or getattr(column.type, "length", None)
+        if not (is_comparable and is_constant(default)):
+            return False
+        edited = sa.select(sa.func.count(column)).where(column != sa.literal_column(default), *self.own_rows)
+        return bool(self._db.scalar(edited))
 
     def _has_values(self, column: sa.Column[Any]) -> bool:
         return bool(self._db.scalar(sa.select(sa.func.count(column)).where(*self.own_rows)))

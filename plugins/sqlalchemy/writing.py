@@ -21,13 +21,13 @@ from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_k
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.evolution import SchemaEvolution
 from collect_node._plugin.journal import RunEntry, TableChange
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import (
     STREAM_PLACEHOLDER,
     build_foreign_rows_error,
     check_added_values,
-    explain_kept_rows,
     explain_lost_values,
+    report_kept_removals,
+    report_unapplied_deletes,
 )
 from collect_node.plugin import (
     Batch,
@@ -125,9 +125,8 @@ class Writer:
             for load in {step.load, ""}:
                 self._evolutions.pop((name, load), None)
         elif batch.removes and self._is_shared(name):
-            # Rows of a shared table stay. If the run writes no row with these keys, warn only if the table has one.
-            if not batch.is_only_version or self._may_have_keys(batch):
-                self._context.report(as_warning(explain_kept_rows(f"table {name!r}")))
+            # Rows of a shared table stay.
+            report_kept_removals(self._context, f"table {name!r}", batch, is_stored=self._may_have_keys(batch))
         elif batch.records or batch.schema.fields:
             self._writes.append(self.convert_batch(batch))
 
@@ -229,7 +228,7 @@ class Writer:
             check_added_values(
                 f"table {name!r}",
                 filled,
-                self._context.warn,
+                self._context.report,
                 is_own=table.is_owned_by(task),
                 defaulted=table.list_defaulted_columns(),
             )
@@ -540,7 +539,7 @@ class Writer:
     def _report_lost_values(
         self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
     ) -> Iterator[None]:
-        """Warn after `prepare_columns`, if the table is ready or is about to be dropped.
+        """Call `_check_lost_values` after `prepare_columns`, if the table is ready or is about to be dropped.
 
         DDL runs on another connection, and would wait for ever if this transaction had read the table before.
         """
@@ -549,14 +548,14 @@ class Writer:
             yield
         except CommitFirst:
             if table.own.step and not was_creating:
-                self._warn_of_lost_values(table, task, change, starts_over=starts_over)
+                self._check_lost_values(table, task, change, starts_over=starts_over)
             raise
-        self._warn_of_lost_values(table, task, change, starts_over=starts_over)
+        self._check_lost_values(table, task, change, starts_over=starts_over)
 
-    def _warn_of_lost_values(
+    def _check_lost_values(
         self, table: DestinationTable, task: str, change: TableChange[int], *, starts_over: bool
     ) -> None:
-        """Warn if a replacement will empty columns of the user. Rows that are updated in place keep their values.
+        """Raise Doubt if a replacement would empty columns of the user. Rows that are updated in place keep them.
 
         A table that the sink has made loses the user's columns when it starts over.
         """
@@ -566,7 +565,7 @@ class Writer:
         if not is_remade and self._choose_merge_key(table, task, change):
             return
         if filled := table.list_user_values(task, self._store.read_chunks(change.rows)):
-            self._context.report(as_warning(explain_lost_values(f"table {table.name!r}", filled)))
+            self._context.report(explain_lost_values(f"table {table.name!r}", filled))
 
     def _delete_replaced_rows(
         self, state: DestinationState, task: str, table: DestinationTable, change: TableChange[int]
@@ -635,7 +634,7 @@ class Writer:
             if change.may_merge and change.replaces and table.is_foreign(run.task):
                 change.replaces = False
                 if self._options.on_delete == "delete":
-                    self._context.report(as_warning(explain_kept_rows(f"table {table.name!r}")))
+                    report_unapplied_deletes(self._context, f"table {table.name!r}")
             if change.replaces:
                 self._require_ownership(table, run.task)
                 with self._report_lost_values(table, run.task, change, starts_over=change.starts_over):

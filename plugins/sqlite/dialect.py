@@ -28,6 +28,7 @@ from collect_node._plugin.duplicate_keys import DUPLICATE_KEY, has_lost_member
 from collect_node.platform.files import configure_sqlite
 from collect_node.platform.paths import to_sqlite_uri
 from collect_node.plugin import CollectError, Permanent, Retryable
+from plugins.shared.tables.defaults import is_constant
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.coercion import ValueCheck
@@ -410,6 +411,10 @@ class SqliteCatalog(DatabaseCatalog[Sqlite]):
     async def read_table_version(self, schema: str | None, name: str) -> str | None:
         rows = await self._db.fetch_rows(f"SELECT sql FROM sqlite_master WHERE name = {PLACEHOLDER}", name)
         return str(rows[0][0]) if rows else None
+
+    async def read_constant_defaults(self, schema: str | None, name: str) -> dict[str, str]:
+        columns = await self._db.fetch_rows(f"PRAGMA table_xinfo({self._db.quote_name(name)})")
+        return {column: default for _, column, _, _, default, *_ in columns if is_constant(default or "")}
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         columns = await self._db.fetch_rows(f"PRAGMA table_xinfo({self._db.quote_name(name)})")

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from decimal import Decimal
 from typing import Any
 
-import msgspec
 import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -346,17 +345,16 @@ async def test_a_distant_time_is_not_clipped_to_nanoseconds(db: Database, kind: 
 
 async def test_added_rows_and_materialized_views_are_reported(db: Database) -> None:
     await run_task(db, "replace", make_batch({"id": 1}))
-    warnings, sink = list[str](), ClickHouseSink()
-    context = make_context(sink.Options(url=db.url, table="t"))
-    await sink.initialize(msgspec.structs.replace(context, warn=warnings.append))
+    sink = ClickHouseSink()
+    await sink.initialize(make_context(sink.Options(url=db.url, table="t")))
     assert not (await sink.read_content("a")).is_foreign
     db.execute("INSERT INTO t SELECT 2")
     assert (await sink.read_content("a")).is_foreign
     db.execute("CREATE MATERIALIZED VIEW fed ENGINE = MergeTree ORDER BY () AS SELECT * FROM t")
     await sink.open(SinkContext(task="a", run="2", shard="0"))
-    await sink.write(make_batch({"id": 3}))
+    with pytest.raises(Permanent, match=r"do not reach the materialized view 'fed'.*bypassed-views"):
+        await sink.write(make_batch({"id": 3}))
     await sink.shutdown()
-    assert "do not reach the materialized view 'fed'" in warnings[0]
 
 
 async def test_a_full_upsert_can_delete_missing_rows(db: Database) -> None:

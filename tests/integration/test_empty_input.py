@@ -88,7 +88,7 @@ async def test_a_refresh_asks_before_it_deletes_added_rows(job: Job, kind: str) 
 
 
 @pytest.mark.parametrize("has_streams", [False, True])
-async def test_a_warning_of_the_publish_step_is_shown(job: Job, table: Target, *, has_streams: bool) -> None:
+async def test_a_doubt_of_the_publish_step_is_shown(job: Job, table: Target, *, has_streams: bool) -> None:
     source = {"plugin": "csv", "path": job.write("csv", CSV)}
     sink = table.sink
     if has_streams:
@@ -98,7 +98,8 @@ async def test_a_warning_of_the_publish_step_is_shown(job: Job, table: Target, *
     assert not (await job.submit(source, sink)).warnings
     for statement in ("ALTER TABLE orders ADD memo text", "UPDATE orders SET memo = 'mine'"):
         run_sqlite(job.root / table.sink["path"], statement)
-    assert "had values in memo" in " ".join((await job.run()).warnings)
+    task = await job.run()
+    assert (task.state, "has values in memo" in str(task.reason)) == ("failed", True), task
 
 
 async def test_a_compaction_of_a_lake_table_is_not_an_edit(job: Job) -> None:

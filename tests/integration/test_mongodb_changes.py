@@ -237,6 +237,23 @@ async def test_a_run_resumes_after_an_id_of_any_type(task: Replication) -> None:
     assert sorted(json.loads(line)["number"] for line in lines) == [*range(6)]
 
 
+async def test_mixed_ids_stop_their_table_only_if_two_have_one_text(task: Replication) -> None:
+    task.source.a.insert_many([{"_id": 1, "n": 1}, {"_id": "a", "n": 2}])
+    await task.run_task()
+
+    task.source.a.insert_one({"_id": "1", "n": 3})
+    for number in range(2):
+        task.source.b.insert_one({"_id": number})
+        with pytest.raises(RunFailed, match="key-collision"):
+            await task.run_task()
+        assert task.select_rows("SELECT _id, n FROM a ORDER BY n") == [("1", 1), ("a", 2)]
+        assert task.has_equal_rows("b")
+
+    task.source.a.delete_one({"_id": 1})
+    await task.run_task()
+    assert task.select_rows("SELECT _id, n FROM a ORDER BY n") == [("a", 2), ("1", 3)]
+
+
 async def test_odd_names_do_not_stop_the_log(task: Replication, postgresql: str) -> None:
     rows, copy = task.source.rows, ScratchDatabase(postgresql)
     rows.insert_one({"_id": 0})

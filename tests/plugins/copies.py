@@ -138,8 +138,13 @@ class CopyRunner:
 
     async def _start_plugin(self, plugin: Any, options: Any) -> Any:
         context = make_context(options, roots=FolderRoots(self._folder))
-        await plugin.initialize(msgspec.structs.replace(context, alert=self._record_alert))
+        await plugin.initialize(msgspec.structs.replace(context, alert=self._record_alert, warn=self._record_gap))
         return plugin
+
+    def _record_gap(self, text: Any) -> None:
+        """The node alerts of a gap."""
+        if text.notice.effect == "gap":
+            self.alerts.append(text)
 
     async def _record_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)

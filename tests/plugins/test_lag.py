@@ -142,7 +142,7 @@ async def test_limits_and_changes_of_lag(
         db.run("DELETE FROM t WHERE v = 36")
         assert await collect(9, 39, 60) == [60]
         assert await collect(9, 55) == [55]
-    assert [text[:28] for text in copy.alerts] == ["t: late rows may be missing "]
+    assert [text[:25] for text in copy.alerts] == ["late rows may be missing "]
 
 
 async def test_lag_on_a_text_cursor_is_refused(request: pytest.FixtureRequest, tmp_path: Path) -> None:

@@ -232,12 +232,13 @@ def test_a_respelled_key_in_a_text_column_of_a_csv_file_is_counted(kind: str, te
     assert [count for _, _, count in table.changed_values] == [1]
 
 
-def test_a_wider_scale_of_a_text_key_is_reported_once() -> None:
+def test_a_wider_scale_of_a_text_key_stops_at_a_key_that_the_earlier_scale_holds_too() -> None:
     table = Destination(build_schema(a="decimal(18,1)"), key=["a"])
-    for text, warnings in (("1.1", 0), ("2.25", 1), ("1.10", 1)):
+    for text in ("1.1", "2.25"):
         table.evolution.convert_batch(build_csv_batch("decimal(18,2)", text))
-        assert len(table.warnings) == warnings
-    assert "two keys may become one" in table.warnings[0]
+    assert not table.warnings
+    with pytest.raises(Permanent, match="key-collision"):
+        table.evolution.convert_batch(build_csv_batch("decimal(18,2)", "1.10"))
 
 
 @pytest.mark.parametrize(("inferred", "text"), [("int64", "7.0"), ("int64", "+7"), ("int64", "-0"), ("decimal", "7.0")])

@@ -5,7 +5,7 @@ as NULL or a time far in the future, may appear at any time. If every sink has a
 rows again. Otherwise that would store duplicates, so the plan of a run notes their keys. The run collects exactly the
 noted rows, and the next run collects only the others.
 
-If there are too many rows to note their keys, only their number is noted. The next run warns if that number has grown.
+If there are too many rows to note their keys, only their number is noted. If it grows, the next run has a gap.
 
 With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
 the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
@@ -27,6 +27,8 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node._data.values import to_json_value
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import BOUNDARY_ROWS
 from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Position, Since
 from collect_node.plurals import format_count
@@ -215,21 +217,21 @@ class BoundaryPlan(NamedTuple):
         """The value at which the other shards end."""
         return self.state.low if self.covers_bound and self.state.low is not None else self.state.value
 
-    def describe_loss(self, source: str, field: str) -> str:
-        """Return the text of the alert, or "" if no row can be missing."""
+    def describe_loss(self, source: str, field: str) -> NoticeText | None:
+        """Return the gap of the table or collection `source`, or None if no row can be missing."""
+        gap = replace(BOUNDARY_ROWS, table=source)
         if self.overflowed:
-            return (
-                f"{source}: late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} "
-                "within lag of the cursor or in the future, which is too many to remember, and these rows have "
-                f"changed. Shorten lag or give every sink a key, then {Rerun()}"
+            return gap.attach(
+                f"late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} within lag of "
+                "the cursor or in the future, which is too many to remember, and these rows have changed",
+                ("shorten lag or give every sink a key, then ", Rerun()),
             )
         if not self.unidentified:
-            return ""
-        return (
-            f"{source}: {format_count(self.unidentified, 'new row')} may be missing from the copy. "
-            f"They have the same {field!r} as "
-            "rows that were already collected, and their keys are not unique or too many to remember. Give every "
-            "sink a key, or use a more precise cursor field"
+            return None
+        return gap.attach(
+            f"{format_count(self.unidentified, 'new row')} may be missing from the copy. They have the same {field!r} "
+            "as rows that were already collected, and their keys are not unique or too many to remember",
+            ("give every sink a key, or use a more precise cursor field, then ", Rerun()),
         )
 
 

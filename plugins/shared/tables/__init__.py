@@ -2,6 +2,7 @@
 
     names        qualifies the names of tables with their schemas, and matches them against patterns
     definitions  compares the views, indexes and column types of a copy with those of its source
+    defaults     recognizes the constant defaults of columns
     buffer       holds batches until a commit
     receipts     remembers which small tasks have stored their rows
     row_marks    remembers the newest rows of a table, to notice that it was restored

@@ -119,5 +119,5 @@ class IncrementalPlanner:
         if boundary.state != last:
             self.source_state[table.name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(table.name, self.since.field):
-            await self.plugin.alert(loss, critical=True)
+            self.plugin.report(loss)
         return plans

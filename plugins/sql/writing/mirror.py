@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from collect_node._plugin.changes import CHANGE, Alteration, ChangeStep
 from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from collect_node._plugin.errors import DestinationNames
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import require_position
 from collect_node._plugin.tables import (
@@ -586,8 +585,8 @@ class Mirror(SinkPart):
             swapped = await transfer.swap_tables(replaces=True, whole=True)
             await self._protect_added_values(transfer, names)
             moves = await transfer.plan_replacements(sorted(set(names) - swapped), self._shards, first=False, keys=keys)
-            for warning in await move_past_triggers(mover, moves):
-                self.schemas.context.report(as_warning(warning))
+            for gap in await move_past_triggers(mover, moves):
+                self.schemas.context.report(gap)
             await transfer.add_missing_keys()
         else:
             await transfer.swap_tables(replaces=False, whole=False)

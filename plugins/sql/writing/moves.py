@@ -15,7 +15,6 @@ from decimal import Decimal
 from typing import Any
 
 from collect_node._data.types import INTEGER_RANGES
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import explain_lost_values
 from collect_node.plugin import Permanent
 from plugins.sql.database import EVERY_ROW, Column, Database, ForeignKey, SqlCondition, TableSchema, join_and
@@ -97,8 +96,6 @@ class RowMover:
         for move in moves:
             if move.replaces and move.staging and not (move.key or move.is_empty):
                 await self._refuse_routed_rows(move)
-            if move.filled_columns and not move.key:  # with a key, the rows were updated in place
-                self.schemas.context.report(as_warning(explain_lost_values(f"table {move.name}", move.filled_columns)))
 
     async def _refuse_routed_rows(self, move: TableMove) -> None:
         """Raise Permanent if a trigger or a rule has put the rows into tables that inherit from the table.
@@ -185,6 +182,10 @@ class RowMover:
             move.key = await self._choose_merge_key(move) if in_place else ()
             if move.key and move.partitions:
                 await self._protect_other_partitions(move, move.partitions)
+        for move in step:
+            if move.filled_columns and not move.key:  # with a key, the rows are updated in place
+                self.schemas.context.report(explain_lost_values(f"table {move.name}", move.filled_columns))
+
         deletions = [self._build_deletion(move, move.key) for move in moves]
         if await self._should_postpone(moves, deletions):
             return deletions

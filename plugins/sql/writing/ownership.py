@@ -17,10 +17,12 @@ from collect_node._plugin.notices import as_warning
 from collect_node._plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
 from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import Field, Permanent, SinkHistory
+from plugins.shared.tables.defaults import EXACT_KINDS
 from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
 from plugins.sql.writing.state import CLAIMS_TABLE, PRIMARY_KEYS, TABLES
+from plugins.sql.writing.triggers import find_set_columns
 from plugins.sql.writing.widening import ALL_WRITERS, TableClaims, WidenedColumns
 
 _FIELDS = PRIMARY_KEYS[CLAIMS_TABLE]
@@ -263,15 +265,51 @@ class TableOwnership(SinkPart):
         own = self.get_claimed_columns(name, TableClaim.CREATED) | self.get_claimed_columns(name, TableClaim.WROTE)
         columns = await self.schemas.describe_columns(name)
         others = [column.name for field, column in columns.items() if field not in own and field != DELETED_AT]
-        return await self._select_filled_columns(name, await self._select_manual_columns(name, others), among)
+        filled = await self._select_manual_values(name, others, among)
+        return await self._drop_shared_columns(name, filled)
 
-    async def _select_manual_columns(self, name: str, columns: Sequence[str]) -> list[str]:
-        """Return the columns that the database does not fill by itself."""
+    async def _drop_shared_columns(self, name: str, columns: Sequence[str]) -> list[str]:
+        """Leave out the columns that other tasks write. Their values are copies too, and nobody's own work."""
+        if not columns:
+            return []
+        written = {field for (field,) in await self._select_other_claims(name, "field", TableClaim.WROTE)}
+        return [column for column in columns if self.db.fold_case(column) not in written]
+
+    async def _select_manual_values(
+        self, name: str, columns: Sequence[str], among: SqlCondition | None = None
+    ) -> list[str]:
+        """Return the columns that have values which the database has not supplied by itself."""
         if not columns:
             return []
         rules = await self.schemas.read_write_rules(name)
-        computed = rules.generated | rules.defaulted
-        return [column for column in columns if column not in computed and column.lower() not in rules.assigned]
+        stored = [column for column in columns if column not in rules.generated]
+        plain = [column for column in stored if column not in rules.defaulted]
+        filled = await self._select_filled_columns(name, plain, among)
+        filled += await self._select_edited_columns(name, rules.defaulted.intersection(stored), among)
+        if not filled:
+            return []
+
+        assigned = set(rules.assigned)
+        for _, code in await self.db.catalog.read_triggers(self.schemas.schema, name):
+            assigned |= find_set_columns(code, name)
+        return [column for column in filled if column.lower() not in assigned]
+
+    async def _select_edited_columns(
+        self, name: str, columns: Collection[str], among: SqlCondition | None
+    ) -> list[str]:
+        """Return the columns that have a constant as their default, and another value in some row."""
+        if not columns:
+            return []
+        defaults = await self.db.catalog.read_constant_defaults(self.schemas.schema, name)
+        where = among or self.schemas.own_rows
+        rows = f"SELECT 1 FROM {self.schemas.quote_table(name)} WHERE {where.text}"
+        edited = []
+        for column in (await self.schemas.describe_columns(name)).values():
+            if column.name in columns and column.name in defaults and column.field.type.kind in EXACT_KINDS:
+                differs = f"{column.quoted} <> {defaults[column.name]}"
+                if await self.db.fetch_rows(f"{rows} AND {differs} LIMIT 1", *where.values):
+                    edited.append(column.name)
+        return edited
 
     async def _select_filled_columns(
         self, name: str, columns: Sequence[str], among: SqlCondition | None = None
@@ -296,7 +334,7 @@ class TableOwnership(SinkPart):
         for kind in (TableClaim.OPENED, TableClaim.PUBLISHED):
             await self.add_claim(name, kind)
 
-    async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool) -> None:
+    async def claim_fields(self, name: str, fields: Collection[str], *, appends: bool, is_mirror: bool) -> None:
         """Store that the task writes these fields, and that it creates those that have no column yet.
 
         Raises Permanent as `check_added_values` does. `appends`: the run changes no stored row.
@@ -314,7 +352,7 @@ class TableOwnership(SinkPart):
         missing = set(map(self.db.fold_case, fields)) - set(index_columns(self.db, table))
         takes_existing_columns = self._select_new_fields(name, fields) - missing
         if takes_existing_columns:
-            await self._protect_added_values(name, fields, appends=appends)
+            await self._protect_added_values(name, fields, appends=appends, is_mirror=is_mirror)
 
         await self.store_claims(name, {TableClaim.CREATED: missing, TableClaim.WROTE: fields})
 
@@ -346,7 +384,9 @@ class TableOwnership(SinkPart):
         created = set() if self.schemas.scope else self.get_claimed_columns(name, TableClaim.CREATED)
         return set(map(self.db.fold_case, fields)) - known - created
 
-    async def _protect_added_values(self, name: str, fields: Collection[str], *, appends: bool) -> None:
+    async def _protect_added_values(
+        self, name: str, fields: Collection[str], *, appends: bool, is_mirror: bool
+    ) -> None:
         """Apply `check_added_values` to the existing columns that the task is about to write for the first time.
 
         An append does not record whether a table of the user had rows before it.
@@ -366,12 +406,17 @@ class TableOwnership(SinkPart):
 
         new = self._select_new_fields(name, fields) - {DELETED_AT}
         columns = [column.name for field, column in (await self.schemas.describe_columns(name)).items() if field in new]
-        manual = await self._select_manual_columns(name, columns)
-        if filled := await self._select_filled_columns(name, columns if overwrites else manual):
+        manual = await self._select_manual_values(name, columns)
+        if filled := await self._select_filled_columns(name, columns) if overwrites else manual:
             await self.refresh_claims(name)  # another shard may have begun to write them
             filled = [column for column in filled if self._select_new_fields(name, [column])]
+
+            # A mirror, or a table that the task has created, protects the user's column despite rows from elsewhere.
+            if not (is_own or self.schemas.scope) and (is_mirror or await self.is_own_table(name)):
+                manual = await self._drop_shared_columns(name, manual)
+                is_own = True
             defaulted = set(columns) - set(manual)
-            check_added_values(f"table {name}", filled, self.schemas.context.warn, is_own=is_own, defaulted=defaulted)
+            check_added_values(f"table {name}", filled, self.schemas.context.report, is_own=is_own, defaulted=defaulted)
 
     async def _record_inherited_rows(self, name: str) -> None:
         if await self._select_filled_columns(name, [self.schemas.scope.column]):

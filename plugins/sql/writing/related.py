@@ -8,7 +8,7 @@ import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import NoticeText
 from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, PluginContext, RunSummary
 from plugins.catalog.capabilities import References
@@ -83,16 +83,16 @@ class RelatedTables:
 
     async def _publish_together(self, runs: Mapping[str, RunSummary], *, keeps_rows: bool) -> None:
         schemas = SchemaManager(self.db, self.context)  # a new one, because an attempt may have changed tables
-        warnings = []
+        gaps: list[NoticeText] = []
 
         async def move_rows(moves: Sequence[TableMove]) -> None:
-            warnings.extend(await move_past_triggers(RowMover(self.db, schemas, keeps_rows), moves))
-            if warnings and keeps_rows:  # a trigger on UPDATE does not fire for an INSERT
-                raise _ValuesChanged(warnings[0], code="refused")
+            gaps.extend(await move_past_triggers(RowMover(self.db, schemas, keeps_rows), moves))
+            if gaps and keeps_rows:  # a trigger on UPDATE does not fire for an INSERT
+                raise _ValuesChanged(gaps[0], code="refused")
 
         await publish_runs([self._create_publisher(schemas, name, run) for name, run in runs.items()], move_rows)
-        for warning in warnings:
-            self.context.report(as_warning(warning))
+        for gap in gaps:
+            self.context.report(gap)
 
     def _create_publisher(self, schemas: SchemaManager, name: str, run: RunSummary) -> SqlPublisher:
         db = self.db

@@ -16,6 +16,7 @@ from collect_node._plugin.tables import (
     build_foreign_rows_error,
     build_shared_expiry_error,
     explain_kept_rows,
+    explain_lost_values,
     explain_missed_deletes,
 )
 from collect_node.plugin import Erasure, Field, Permanent, Retryable, RunSummary
@@ -380,6 +381,9 @@ class RowTransfer:
                     code="schema-changed",
                 )
 
+            if filled := await self._ownership.list_filled_columns(name):
+                schemas.context.report(explain_lost_values(f"table {name}", filled))
+
             new = f"{staging}_new"
             old = f"{staging}_old"
             quoted, copy, gone = map(schemas.quote_table, (name, new, old))
@@ -558,7 +562,7 @@ class RowTransfer:
             await self._db.execute(f"DELETE {overwritten}")
 
     async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:
-        """After a sweep, warn of the rows whose keys were never recorded. They may be anybody's, so they stay."""
+        """After a sweep, report the rows whose keys were never recorded. They may be anybody's, so they stay."""
         keys = await self._count_live_rows(name_key_table(self._ownership, name, run.key), on_delete)
         if run.records and not keys:  # the source reports its deletes itself
             return
@@ -566,7 +570,7 @@ class RowTransfer:
         if missed > 0:
             context = self._schemas.context
             remedy = "" if await self._ownership.is_table_shared(name) else str(context.refresh)
-            context.report(as_warning(explain_missed_deletes(f"table {name!r}", missed, remedy)))
+            context.report(explain_missed_deletes(f"table {name!r}", missed, remedy))
 
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
         if not (columns := await self._schemas.describe_columns(name)):

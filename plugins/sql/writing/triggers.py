@@ -7,7 +7,7 @@ changed it, the staged rows are written once more, as an ordinary update. What d
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import Notice, NoticeText, as_warning
 from plugins.sql.database import Database, Row, find_assigned_columns
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.schema_manager import SchemaManager
@@ -17,6 +17,7 @@ _WRITE = re.compile(
     r"""(?:"([^"]+)"|`([^`]+)`|\[([^\]]+)\]|(\w+))""",
     re.IGNORECASE,
 )
+CHANGED_BY_TRIGGER = Notice("changed-by-trigger", summary="a trigger has changed the rows of the copy", effect="gap")
 _REMEDY = "for an exact copy, disable or drop it while the task runs"
 
 
@@ -25,13 +26,21 @@ def find_written_tables(code: str) -> set[str]:
     return {"".join(parts).lower() for parts in _WRITE.findall(code)}
 
 
+def find_set_columns(code: str, name: str) -> set[str]:
+    """Find the columns of the table `name` that the code of its trigger appears to set, in lower case."""
+    assigned = find_assigned_columns(code)
+    if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
+        assigned |= set(re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower()))
+    return assigned
+
+
 def strip_schema(name: str) -> str:
     """Spell the name of a table as `find_written_tables` does."""
     return name.rpartition(".")[2].lower()
 
 
-async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> list[str]:
-    """Carry out the moves, and undo what triggers do to the copied values. Returns a warning for each that stays."""
+async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> list[NoticeText]:
+    """Carry out the moves, and undo what triggers do to the copied values. Returns a gap for each that stays."""
     db = mover.db
     schemas = mover.schemas
     triggers = {move.name: await db.catalog.read_triggers(schemas.schema, move.name) for move in moves}
@@ -51,11 +60,11 @@ async def move_past_triggers(mover: RowMover, moves: Sequence[TableMove]) -> lis
         await RowMover(db, schemas).move_rows(again, triggered)
         changed = await _select_changed_tables(db, schemas, compared)
 
-    warnings = []
+    gaps = []
     for move in changed:
         names = {name for table in (move.name, *writers[move.name]) for name, _ in triggers[table]}
-        warnings.append(await _explain_difference(db, schemas, move, sorted(names)))
-    return warnings
+        gaps.append(await _explain_difference(db, schemas, move, sorted(names)))
+    return gaps
 
 
 def _find_trigger_writers(triggers: Mapping[str, Sequence[Row]]) -> dict[str, list[str]]:
@@ -68,10 +77,13 @@ async def _select_changed_tables(db: Database, schemas: SchemaManager, moves: Se
     return [move for move in moves if await _has_changed_values(db, schemas, move, move.columns)]
 
 
-async def _explain_difference(db: Database, schemas: SchemaManager, move: TableMove, triggers: Sequence[str]) -> str:
+async def _explain_difference(
+    db: Database, schemas: SchemaManager, move: TableMove, triggers: Sequence[str]
+) -> NoticeText:
     columns = [name for name in move.columns if await _has_changed_values(db, schemas, move, [name])]
     culprit = f"the trigger {' or '.join(triggers)}" if triggers else "a trigger of another table"
-    return f"table {move.name} differs from its source in {', '.join(columns)} because of {culprit}; {_REMEDY}"
+    problem = f"table {move.name} differs from its source in {', '.join(columns)} because of {culprit}"
+    return CHANGED_BY_TRIGGER.attach(problem, _REMEDY)
 
 
 async def _has_changed_values(db: Database, schemas: SchemaManager, move: TableMove, names: Collection[str]) -> bool:
@@ -103,9 +115,7 @@ async def warn_of_skipped_rows(schemas: SchemaManager, name: str) -> None:
 async def warn_of_assignments(db: Database, schemas: SchemaManager, name: str, fields: Collection[str]) -> None:
     """Warn if a trigger appears to set one of these columns. It is for writes that cannot be compared afterwards."""
     for trigger, code in await db.catalog.read_triggers(schemas.schema, name):
-        assigned = find_assigned_columns(code)
-        if strip_schema(name) in find_written_tables(code):  # as triggers of SQLite do, which cannot change NEW
-            assigned |= set(re.findall(r"""(?:\bset|,)\s*["`]?(\w+)["`]?\s*=""", code.lower()))
+        assigned = find_set_columns(code, name)
         if columns := sorted(field for field in fields if field.lower() in assigned):
             schemas.context.report(
                 as_warning(

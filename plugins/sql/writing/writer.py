@@ -26,7 +26,13 @@ from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.data import EncodedRows, list_batch_fields
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import Phrase, Remedy
-from collect_node._plugin.tables import DELETED_AT, OnDelete, build_taken_error, explain_kept_rows
+from collect_node._plugin.tables import (
+    DELETED_AT,
+    OnDelete,
+    build_taken_error,
+    report_kept_removals,
+    report_unapplied_deletes,
+)
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import (
     Batch,
@@ -383,19 +389,19 @@ class ShardWriter(SinkPart):
         if deleted:
             may_hit_other_tasks = self.on_delete != "keep" and not (self.staged or self.schemas.scope)
             if may_hit_other_tasks and await self.state.find_other_writer(name):
-                self.schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}")))
+                report_unapplied_deletes(self.schemas.context, f"table {name!r}")
             else:
                 writes += await self._prepare_deletions(name, replace(batch, records=deleted))
 
         return writes + await self._prepare_rows(name, replace(batch, records=current), columnar=columnar)
 
     async def _prepare_removals(self, name: str, batch: Batch) -> list[TableWrite]:
-        """Return the writes for a batch that `removes` rows. In a shared table the rows stay, with a warning."""
+        """Return the writes for a batch that `removes` rows. In a shared table the rows stay, which is a gap."""
         if not batch.records or await self.schemas.describe_table(self._destinations[name].table) is None:
             return []
         if not self.staged and await self.ownership.is_table_shared(name):
-            if not batch.is_only_version or await self._has_any_key(name, batch):
-                self.schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}")))
+            is_stored = await self._has_any_key(name, batch)
+            report_kept_removals(self.schemas.context, f"table {name!r}", batch, is_stored=is_stored)
             return []
         return await self._prepare_deletions(name, batch)
 
@@ -606,7 +612,8 @@ class ShardWriter(SinkPart):
         computed = set(map(self.db.fold_case, (await self.schemas.read_write_rules(name)).generated))
         names = {*given, *(field.name for field in (*batch.schema.fields, *extra) if is_column_name(field.name))}
         written = [field for field in names if self.db.fold_case(field) not in computed]
-        await self.ownership.claim_fields(name, written, appends=not (self._key or self.replaces))
+        appends = not (self._key or self.replaces)
+        await self.ownership.claim_fields(name, written, appends=appends, is_mirror=self.context.changes)
         return names
 
     def _choose_key(self, batch: Batch, fields: set[str]) -> tuple[str, ...]:

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import fastavro
-import msgspec
 import pyarrow as pa
 import pytest
 from pyiceberg.catalog.sql import SqlCatalog
@@ -17,13 +16,14 @@ from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.iceberg.plugin import IcebergOptions, IcebergSource
 from tests.plugins.iceberg.equality_deletes import create_table, delete_rows
 from tests.plugins.lakes.formats import FORMATS, Lake
+from tests.support.plugin_contexts import change_context
 
 
 async def read_table(root: Path, path: str) -> tuple[list[Any], list[str]]:
-    """Return the rows and the warnings."""
+    """Return the rows, and the warnings and notes."""
     warnings: list[str] = []
     options = IcebergOptions(path=path)
-    context = msgspec.structs.replace(make_context(options, roots=FolderRoots(root)), warn=warnings.append)
+    context = change_context(make_context(options, roots=FolderRoots(root)), warn=warnings.append, note=warnings.append)
     rows = [row async for batch in read_source(IcebergSource(), context, options) for row in batch.records]
     return sorted(rows, key=lambda row: row["id"]), warnings
 

@@ -320,18 +320,42 @@ async def test_another_driver_stores_every_type(tmp_path: Path) -> None:
     await sink.shutdown()
 
 
-async def test_another_driver_keeps_digits_or_warns(tmp_path: Path) -> None:
+async def test_another_driver_keeps_digits_or_stops(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "a.db")) as lite:
         lite.execute("CREATE TABLE t (n numeric(9, 2), seen datetime, j json)")
-        lite.executescript("INSERT INTO t VALUES (1.123456789012345, '2024-01-01 00:00:00.123456789', '\"1\"')")
+        lite.executescript("INSERT INTO t VALUES (1.123456789012345, '2024-01-01 00:00:00.123456000', '\"1\"')")
     source, told = SqlAlchemySource(), list[str]()
     options = SqlAlchemySource.Options(url="sqlite+pysqlite:///a.db", table="t")
     await source.initialize(replace(make_context(options, roots=FolderRoots(tmp_path)), warn=told.append))
     context = CollectContext(request=CollectRequest(task="a", run="1", mode="full"), shard=ShardPlan(key="0"))
     rows = [(row["n"], row["j"]) async for batch in source.collect(context) for row in batch.records]
     assert rows == [(Decimal("1.123456789012345"), "1")]
+    assert not told
+
+    with contextlib.closing(sqlite3.connect(tmp_path / "a.db")) as lite:
+        lite.executescript("UPDATE t SET seen = '2024-01-01 00:00:00.123456009'")
+    with pytest.raises(Permanent, match=r"further digits in 'seen'.*lost-digits"):
+        await anext(source.collect(context))
     await source.shutdown()
-    assert "further digits in 'seen'" in told[0]
+
+
+@pytest.mark.parametrize(
+    ("create", "remove"),
+    [
+        ("GRANT SELECT ON t TO reader", "REVOKE SELECT ON t FROM reader"),
+        ("CREATE TRIGGER stamp FOR t BEFORE INSERT AS BEGIN END", "DROP TRIGGER stamp"),
+    ],
+)
+async def test_a_table_is_not_created_again_without_its_definitions(db: Database, create: str, remove: str) -> None:
+    await db.load([{"n": 1}], build_schema(n="int32"))
+    db.execute(create)
+    for _ in range(2):
+        with pytest.raises(Permanent, match="lost-definitions"):
+            await db.load([{"n": 2**40}], build_schema(n="int64"))
+    assert db.read_table() == [{"n": 1}]
+    db.execute(remove)
+    await db.load([{"n": 2**40}], build_schema(n="int64"))
+    assert db.read_table() == [{"n": 1}, {"n": 2**40}]
 
 
 async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:

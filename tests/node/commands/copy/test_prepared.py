@@ -149,7 +149,7 @@ def test_triggers_change_no_copied_value_unnoticed(open_database: OpenDatabase, 
         assert read_result(source.url, url).warnings == []
         assert read_tables(sink, tables) == read_tables(source, tables)
     create_stamp(sink, "UPDATE")
-    [warning] = read_result(source.url, url).warnings
+    warning = str(read_result(source.url, url, code=3))
     assert "table films differs from its source in seen" in warning
     assert "stamp_update" in warning
 

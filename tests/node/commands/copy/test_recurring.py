@@ -90,13 +90,13 @@ def add_on_delete(sink: str, on_delete: str) -> tuple[str, ...]:
     deleting = (*keeping, "--set", f"sink.on_delete={on_delete}")
     read_result(*keeping)
     run_sql("shop.db", "DELETE FROM t WHERE id < 3")
-    (warning,) = read_result(*deleting).warnings
+    _, warning = read_error(*deleting, code=3)
     assert re.search(
-        r"keeps 2 rows .* on_delete .* other writers.* if nothing else writes there, .* --full-refresh$", warning
+        r"keeps 2 rows .* on_delete .* other writers.* if nothing else writes there, .* --full-refresh\.", warning
     )
     assert read_result(*deleting).warnings == []
     read_result(*keeping)
-    assert read_result(*deleting).warnings == [warning]
+    assert read_error(*deleting, code=3)[1] == warning
     return (*deleting, "--full-refresh", "--yes")
 
 
@@ -111,24 +111,29 @@ def test_a_late_on_delete_counts_the_documents_that_it_misses(mongodb: str) -> N
     url = f"{mongodb}/t{uuid.uuid4().hex}?directConnection=true"
     refresh = add_on_delete(url, "delete")
     with MongoClient[dict[str, Any]](url) as client:
-        assert client.get_default_database().t.delete_many({}).deleted_count == 3
         assert read_result(*refresh).warnings == []
         assert client.get_default_database().t.distinct("at") == [3]
 
 
 @pytest.mark.core
-def test_a_refresh_counts_the_documents_that_it_leaves(mongodb: str) -> None:
+def test_a_refresh_deletes_documents_unless_some_are_from_elsewhere(mongodb: str) -> None:
     url = f"{mongodb}/t{uuid.uuid4().hex}?directConnection=true"
     arguments = ("shop.db", url, *KEY, *CURSOR, "--yes")
     create_table("shop.db", 1, 2, 3)
     read_result(*arguments)
     assert read_result(*arguments, "--full-refresh").warnings == []
     run_sql("shop.db", "DELETE FROM t WHERE id < 3")
-    (warning,) = read_result(*arguments, "--full-refresh").warnings
-    assert re.search(r"keeps 2 documents .* --full-refresh$", warning)
+    read_error(*arguments[:-1], "--full-refresh", code=2)
+    assert read_result(*arguments, "--full-refresh").warnings == []
     assert read_result(*arguments).warnings == []
     with MongoClient[dict[str, Any]](url) as client:
-        assert client.get_default_database().t.distinct("at") == [1, 2, 3]
+        copy = client.get_default_database().t
+        assert copy.distinct("at") == [3]
+
+        copy.insert_one({"id": 9, "at": 9})
+        _, warning = read_error(*arguments, "--full-refresh", code=3)
+        assert "keeps 1 document" in warning
+        assert copy.distinct("at") == [3, 9]
         assert client.get_default_database()["_collect_keys"].count_documents({}) == 0
 
 

@@ -146,3 +146,17 @@ async def test_a_journal_without_a_format_is_refused(
         await driver.load([{"id": 1, "v": 2}])
     assert store.fetch_rows(query) == state
     driver.expect_rows({1: 1}, "an older state is left untouched")
+
+
+@pytest.mark.parametrize("system", ["sqlalchemy", "clickhouse"])
+async def test_an_edited_default_stops_a_replacement(system: str, request: pytest.FixtureRequest) -> None:
+    driver = SinkDriver(STORES[system](request.getfixturevalue))
+    schema = build_schema(id="int64")
+    await driver.load([{"id": 1}], "replace", schema)
+    assert driver.target.add_defaulted_column("items", "note")
+    await driver.load([{"id": 2}], "replace", schema)
+
+    assert driver.target.fill_column("items", "note", "edited")
+    with pytest.raises(Permanent, match="lost-values"):
+        await driver.load([{"id": 3}], "replace", schema)
+    driver.expect_rows({2: "edited"}, "the values stay", "note")

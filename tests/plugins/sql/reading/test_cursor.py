@@ -45,6 +45,11 @@ class IncrementalTask:
     def read_clock(self) -> float:
         return time.time() + 3600 * self.hours_passed
 
+    def _record_gap(self, text: Any) -> None:
+        """The node alerts of a gap."""
+        if text.notice.effect == "gap":
+            self.alerts.append(text)
+
     async def _record_alert(self, text: str, **_: object) -> None:
         self.alerts.append(text)
 
@@ -55,7 +60,9 @@ class IncrementalTask:
         request = make_request(mode="incremental", since=since, source_state=self.notes)
         source = SqlSource()
         context = make_context(self.options, roots=FolderRoots(self._folder))
-        await source.initialize(replace(context, alert=self._record_alert, clock=self.read_clock))
+        await source.initialize(
+            replace(context, alert=self._record_alert, warn=self._record_gap, clock=self.read_clock)
+        )
         try:
             if self.grouped and self.options.table == "t" and not between:
                 batches = await self._read_in_group(source, request)
@@ -159,7 +166,7 @@ async def test_too_many_rows_at_the_cursor_raise_an_alert(
     assert await task.collect() == []
     task.run(f"{INSERT} (2, 5), (7, 6)")
     assert await task.collect() == second
-    assert [text[:28] for text in task.alerts] == ["t: 1 new row may be missing "] * alerts
+    assert [text[:25] for text in task.alerts] == ["1 new row may be missing "] * alerts
 
 
 async def test_more_late_rows_than_a_run_can_note(task: IncrementalTask, monkeypatch: pytest.MonkeyPatch) -> None:
