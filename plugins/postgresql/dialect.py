@@ -1357,7 +1357,7 @@ _COMPARABLE_DEFAULTS = f"""
     FROM pg_attrdef d
     JOIN pg_attribute a ON a.attrelid = d.adrelid AND a.attnum = d.adnum
     JOIN pg_type t ON t.oid = a.atttypid
-    WHERE d.adrelid = to_regclass({PLACEHOLDER}) AND t.typcategory IN ('B', 'E', 'N', 'S')
+    WHERE d.adrelid = to_regclass({PLACEHOLDER}::text) AND t.typcategory IN ('B', 'E', 'N', 'S')
 """
 _WRITE_RULES = StableStatement(f"""
 SELECT to_json(ARRAY(

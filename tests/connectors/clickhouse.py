@@ -354,6 +354,10 @@ async def test_added_rows_and_materialized_views_are_reported(db: Database) -> N
     await sink.open(SinkContext(task="a", run="2", shard="0"))
     with pytest.raises(Permanent, match=r"do not reach the materialized view 'fed'.*bypassed-views"):
         await sink.write(make_batch({"id": 3}))
+
+    db.execute("DROP VIEW fed")
+    db.execute("CREATE MATERIALIZED VIEW fed REFRESH EVERY 1 HOUR ENGINE = MergeTree ORDER BY () AS SELECT * FROM t")
+    await sink.write(make_batch({"id": 3}))
     await sink.shutdown()
 
 

@@ -347,15 +347,15 @@ async def test_another_driver_keeps_digits_or_stops(tmp_path: Path) -> None:
     ],
 )
 async def test_a_table_is_not_created_again_without_its_definitions(db: Database, create: str, remove: str) -> None:
-    await db.load([{"n": 1}], build_schema(n="int32"))
+    await db.load([{"n": "a"}], build_schema(n="text(1)"))
     db.execute(create)
     for _ in range(2):
         with pytest.raises(Permanent, match="lost-definitions"):
-            await db.load([{"n": 2**40}], build_schema(n="int64"))
-    assert db.read_table() == [{"n": 1}]
+            await db.load([{"n": "bb"}], build_schema(n="text(200)"))
+    assert db.read_table() == [{"n": "a"}]
     db.execute(remove)
-    await db.load([{"n": 2**40}], build_schema(n="int64"))
-    assert db.read_table() == [{"n": 1}, {"n": 2**40}]
+    await db.load([{"n": "bb"}], build_schema(n="text(200)"))
+    assert db.read_table() == [{"n": "a"}, {"n": "bb"}]
 
 
 async def test_a_mirror_follows_loads_and_changes(db: Database) -> None:
