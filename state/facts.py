@@ -729,6 +729,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
         schema: The types that the plan has inferred for its shards.
         warnings: The warnings that the plugins gave while they planned.
         notices: The machine-readable form of some of these warnings.
+        choices: The notes that the plugins gave while they planned; see `node.core.protocol.run_notes`.
 
     """
 
@@ -741,6 +742,7 @@ class RunPlan(Fact, frozen=True, array_like=True):
     warnings: tuple[str, ...] = ()
     names: BoundNames | None = None
     notices: Notices | None = None
+    choices: Fields = {}
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):

@@ -57,6 +57,7 @@ CRAWL_LIMIT = _define_doubt("crawl-limit", "a crawl has stopped at a limit that 
 INCOMPLETE_PAGE = _define_doubt("incomplete-page", "the browser could not load the data of a page")
 ERROR_DOWNLOAD = _define_doubt("error-download", "a web page was received in place of a file")
 UNMATCHED_SELECTOR = _define_doubt("unmatched-selector", "a selector finds nothing in any page")
+REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer known, so its items would be added again")
 
 # Files
 REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task has already appended")
@@ -70,12 +71,16 @@ KEY_COLLISION = _define_doubt("key-collision", "two different rows get the same 
 LOST_DEFINITIONS = _define_doubt("lost-definitions", "the grants or the triggers of a table would be lost")
 BYPASSED_VIEWS = _define_doubt("bypassed-views", "the materialized views of a table would not get its new rows")
 LOST_DIGITS = _define_doubt("lost-digits", "times have more digits than can be copied")
+REPEATED_RUN = _define_doubt("repeated-run", "the rows of an interrupted run are stored again")
 
 LOST_MESSAGES = _define_gap("lost-messages", "the source has deleted messages before they were read")
 UNREADABLE_TABLES = _define_gap("unreadable-tables", "tables that the user of the source may not read were left out")
 UNAPPLIED_DELETES = _define_gap("unapplied-deletes", "rows that were deleted in the source stay in the copy")
 STALE_ROWS = _define_gap("stale-rows", "after a full refresh, the copy keeps rows that the source may no longer have")
 BOUNDARY_ROWS = _define_gap("boundary-rows", "too many rows have the highest cursor value to tell new ones from them")
+RETURNED_ROWS = _define_gap("returned-rows", "rows that on_delete has removed are back in the source, but not copied")
+CHANGED_BY_TRIGGER = _define_gap("changed-by-trigger", "a trigger has changed the rows of the copy")
+UNCOMMITTED_CHANGES = _define_gap("uncommitted-changes", "the last changes of a run are not in its table yet")
 
 
 class Doubt(Permanent):

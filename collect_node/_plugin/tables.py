@@ -139,7 +139,7 @@ def build_taken_error(place: str, owner: str) -> Permanent:
 def check_added_values(
     place: str,
     filled: Iterable[str],
-    report: Callable[[NoticeText], None],
+    warn: Callable[[NoticeText], None],
     *,
     is_own: bool,
     defaulted: Container[str] = (),
@@ -153,7 +153,7 @@ def check_added_values(
     Args:
         place: The table as messages name it, such as `"table 'orders'"`.
         filled: The names of the new fields whose columns already have values.
-        report: The function `PluginContext.report`.
+        warn: The function `PluginContext.warn`.
         is_own: Whether the task has written all these rows. If not, an upsert is meant to overwrite their values, so
             there is only a warning. Do not call the function for the first run or for an append in that case.
         defaulted: The names of the columns that have a default in the database. Their values may be nobody's, so they
@@ -171,7 +171,7 @@ def check_added_values(
                 "rename that column there, or set it to NULL",
                 code="column",
             )
-        report(
+        warn(
             as_warning(
                 f"{problem}, which already has values in the copy, and those of matching rows are overwritten from now "
                 "on; if you need the remaining ones, copy them into another column"

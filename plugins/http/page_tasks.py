@@ -93,7 +93,7 @@ def trim_to_page_end(advance: Advance, state: PageState, response: HttpResponse,
     linked = dict(_split_page_numbers(_encode(advance.following.get("url", "")).decode())[1])
     # A link with a token has no number, so count from the target's own.
     step = len(advance.taken) if is_offset(name) else 1
-    start = own.get(name, state.get("next_number", 0))
+    start = own.get(name, int(state.get("next_number", 0)))
     reached = linked.get(name, start + step)
     if reached < int(end):
         return advance._replace(following={**advance.following, "next_number": reached})

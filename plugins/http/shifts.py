@@ -235,7 +235,7 @@ class PageJoiner:
             pushed = known.count_pushed_rows([version for _, version in hashes], most)
             self._rise -= min(pushed, self._rise)
 
-        fresh = []
+        fresh: list[Any] = []
         for row, (identity, version) in zip(page.items[pushed:], hashes[pushed:], strict=True):
             is_known = version in known.versions or identity in known.ids
             if not is_known or self._judge_known_row(page, row, version, taken=self._taken + len(fresh)):

@@ -20,6 +20,7 @@ from collect_node._plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE
 from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, about
+from collect_node._plugin.outcomes import REPEATED_RUN
 from collect_node._plugin.runs import build_superseded_error
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import (
@@ -51,7 +52,6 @@ from plugins.kafka.topics import BROKER_DEFAULT, TopicRules, count_partitions, c
 from plugins.kafka.transactions import MessagesRefused, TransactionalWriter
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.records.json_batches import to_json_batch
-from plugins.shared.records.repeats import REPEATED_RUN
 
 MAX_TRANSACTION_BYTES = 16 << 20
 """A commit is due when its messages have this size."""

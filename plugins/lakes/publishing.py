@@ -18,6 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import advance_bookmarks
+from collect_node._plugin.outcomes import UNCOMMITTED_CHANGES
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.runs import (
     Publication,
@@ -38,16 +39,7 @@ from plugins.files.writing.commits import OWNER_FILE
 from plugins.lakes import pacing
 from plugins.lakes.exact_types import merge_exact_types
 from plugins.lakes.merging import TableEdit, choose_schema, protect_added_values
-from plugins.lakes.state import (
-    STATE_FOLDER,
-    UNCOMMITTED_CHANGES,
-    PendingCommit,
-    StagedFile,
-    StagedRows,
-    TableRecord,
-    TaskFolder,
-    TaskState,
-)
+from plugins.lakes.state import STATE_FOLDER, PendingCommit, StagedFile, StagedRows, TableRecord, TaskFolder, TaskState
 from plugins.lakes.table import LakeTable, Snapshot, TableCommit
 
 MAX_COMMIT_ATTEMPTS = MAX_SCOPE_ATTEMPTS = 10

@@ -21,6 +21,7 @@ from collect_node._plugin.context import WriteReport
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import SinkContent
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import UNCOMMITTED_CHANGES
 from collect_node._plugin.outdated import may_have_removed_rows
 from collect_node._plugin.runs import is_same_position, require_current_run
 from collect_node._plugin.tables import (
@@ -55,7 +56,6 @@ from plugins.files.writing.partitions import split_time_unit
 from plugins.lakes import pacing
 from plugins.lakes.state import (
     STATE_FOLDER,
-    UNCOMMITTED_CHANGES,
     PendingCommit,
     ShardState,
     StagedRows,

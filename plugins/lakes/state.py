@@ -16,16 +16,12 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from collect_node._plugin.notices import Notice
 from collect_node._plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node._plugin.tables import OnDelete
 from collect_node.plugin import Permanent, Position
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import to_file_name
 
-UNCOMMITTED_CHANGES = Notice(
-    "uncommitted-changes", summary="the last changes of a run are not in its table yet", effect="gap"
-)
 STATE_FOLDER = "_collect"
 KEPT_VERSIONS = 4
 """A listing that runs while versions come and go must still find one."""

@@ -12,6 +12,7 @@ from collect_node._plugin.faults import Fault
 from collect_node._plugin.functions import InvalidFunction, describe_exception
 from collect_node._plugin.local_faults import may_be_local
 from collect_node._plugin.options import AnySecret, InvalidOption, about
+from collect_node._plugin.outcomes import REPEATED_RUN
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -28,7 +29,6 @@ from plugins.python.segments import ROWS_DIFFER, RowsDiffer, RowSegments
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.records.json_batches import convert_inferred_fields
-from plugins.shared.records.repeats import REPEATED_RUN
 from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 from plugins.transforms.function_output import FunctionOutput
 from plugins.transforms.function_threads import submit_call

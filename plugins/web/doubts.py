@@ -13,8 +13,14 @@ from collections.abc import Mapping
 
 import msgspec
 
-from collect_node._plugin.notices import Notice, NoticeText, as_note, as_warning
-from collect_node._plugin.outcomes import CRAWL_LIMIT, INCOMPLETE_PAGE, UNAPPLIED_DELETES, UNMATCHED_SELECTOR
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
+from collect_node._plugin.outcomes import (
+    CRAWL_LIMIT,
+    INCOMPLETE_PAGE,
+    REPEATED_ITEMS,
+    UNAPPLIED_DELETES,
+    UNMATCHED_SELECTOR,
+)
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectContext, PluginContext
 from plugins.web.extraction import Extractor
@@ -24,9 +30,6 @@ from plugins.web.items import ItemStates, describe_item_selector, has_value
 from plugins.web.options import CrawlOptions, has_items
 from plugins.web.page import WebPage
 
-REPEATED_ITEMS = Notice(
-    "repeated-items", summary="the last crawl is no longer known, so its items would be added again", effect="doubt"
-)
 ALL_VALUES = "*"
 """In `CrawlResult.filled`: the page has all that the crawl needs from it."""
 _ITEMS = "items"

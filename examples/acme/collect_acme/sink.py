@@ -272,7 +272,7 @@ class AcmeSink(Sink[AcmeOptions], Verifiable):
             queries = [f"SELECT 1 FROM {self._table} WHERE {quote_name(name)} IS NOT NULL LIMIT 1" for name in columns]
             results = await self._client.execute([(query, ()) for query in queries])
             filled = [name for name, rows in zip(columns, results, strict=True) if rows]
-            check_added_values(f"the table {self._table}", filled, self.context.report, is_own=is_own)
+            check_added_values(f"the table {self._table}", filled, self.context.warn, is_own=is_own)
 
     def _require_own_rows(self, state: TaskState) -> None:
         if state.has_foreign_rows:

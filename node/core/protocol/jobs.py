@@ -23,6 +23,7 @@ from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
+from node.core.protocol.run_notes import select_choices
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from state.facts import (
     BoundNames,
@@ -602,11 +603,10 @@ class JobCounts(msgspec.Struct, array_like=True):
         self.warnings = merge_schema_changes(self.warnings, other.warnings)
         self.notices = merge_notices(self.notices, other.notices, self.changed, self.schema_changes, self.warnings)
 
-    def select_warnings(self) -> "JobCounts":
-        """Return counts that have only the warnings."""
-        if not self.warnings:
-            return JobCounts()
-        return JobCounts(warnings=self.warnings, notices=merge_notices(self.notices, {}, self.warnings))
+    def select_messages(self) -> "JobCounts":
+        """Return counts that have only the warnings, and the notes that plugins have reported."""
+        notices = merge_notices(self.notices, {}, self.warnings) if self.warnings else None
+        return JobCounts(fields=select_choices(self.fields), warnings=self.warnings, notices=notices)
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):

@@ -35,6 +35,10 @@ def select_source_fields(fields: Fields) -> Fields:
     return {stream: names for stream, names in fields.items() if not stream.endswith(_SUFFIXES)}
 
 
+def select_choices(fields: Fields) -> Fields:
+    return {key: parts for key, parts in fields.items() if key.endswith(CHOICES)}
+
+
 def select_selectors(fields: Fields) -> Fields:
     return {key: fields[key] for key in (TRIED, MATCHED) if key in fields}
 

@@ -117,6 +117,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     mesh_protocol: int = OLDEST_PROTOCOL
     due_ms: int = 0
     undated_spec: bytes = b""
+    doubt: str = ""
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):
@@ -192,6 +193,7 @@ def _unpack_results(wire: WireJob) -> ShardResults:
         had_records=wire.had_records,
         related=tuple(map(unpack_job, wire.related)),
         selectors=wire.selectors,
+        doubt=wire.doubt,
     )
 
 

@@ -425,7 +425,7 @@ class ResultRecorder:
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node = run.step.node or ""
-        warned = report.counts.select_warnings()
+        told = report.counts.select_messages()
         plan = RunPlan(
             run.token,
             shards,
@@ -433,9 +433,10 @@ class ResultRecorder:
             report.notes,
             report.schema,
             list(report.stream_plans),
-            warned.warnings,
+            told.warnings,
             report.counts.names,
-            warned.notices,
+            told.notices,
+            told.fields,
         )
         self.scheduler.queue_plan(task, run.name, plan)
 
@@ -517,7 +518,9 @@ class ResultRecorder:
         if shard is run.step:  # the job has published the run
             run.published = True
             own = shard.totals
-            run.shards.add_totals(Totals(warnings=own.warnings, writes=own.writes, notices=own.notices))
+            run.shards.add_totals(
+                Totals(fields=own.fields, warnings=own.warnings, writes=own.writes, notices=own.notices)
+            )
             self._finish_published_run(task, run)
             return
 

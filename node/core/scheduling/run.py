@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node._plugin.faults import Fault
-from collect_node._plugin.notices import Notices, list_gaps
+from collect_node._plugin.notices import list_gaps
 from collect_node._plugin.outcomes import GAP
 from collect_node.plugin import Since
 from node.core.forecast.streams import trim_profiles
@@ -139,7 +139,7 @@ class LiveRun:
 
         plan = merge.pick_plan(facts)
         if plan is not None and not self.solo:
-            self.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
+            self.adopt_stored_plan(plan)
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
@@ -178,18 +178,14 @@ class LiveRun:
         if not self.published:
             self.shards = ShardSet()
 
-    def adopt_plan(
-        self,
-        shards: list[PlannedShard],
-        schema: Any = None,
-        streams: Sequence[StreamPlan] = (),
-        warnings: tuple[str, ...] = (),
-        notices: Notices | None = None,
-    ) -> None:
+    def adopt_stored_plan(self, plan: model.RunPlan) -> None:
+        self.adopt_plan(plan.shards, plan.schema, plan.streams)
+        if plan.warnings or plan.choices:
+            self.shards.add_totals(Totals(fields=plan.choices, warnings=plan.warnings, notices=plan.notices))
+
+    def adopt_plan(self, shards: list[PlannedShard], schema: Any = None, streams: Sequence[StreamPlan] = ()) -> None:
         self.shards = ShardSet(shards)
         self.schema = schema
-        if warnings:
-            self.shards.add_totals(Totals(warnings=warnings, notices=notices))
         self.phase = "shards"
         if streams and streams[0].name:
             self.stream_runs = RunStreams(streams, self.shards, self.min_records)

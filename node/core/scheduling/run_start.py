@@ -435,7 +435,7 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
     plan = merge.pick_plan(before)
     if plan and not run.solo:
         scheduler.queue_plan(task, run.name, structs.replace(plan, token=run.token))
-        run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
+        run.adopt_stored_plan(plan)
 
     for shard in run.shards.values():
         ended = before.ended.get(shard.key)

@@ -306,7 +306,7 @@ class Steward:
             if run.shards:  # restored: this node has stewarded the run before
                 run.phase = "shards"
             else:
-                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
+                run.adopt_stored_plan(plan)
             run.advance_phase()
             self.scheduler.unrecorded[task.id] = task
             self.results.finish_published_plan(task, run)
@@ -839,7 +839,7 @@ class Steward:
         if facts is not None and not run.solo and request.kind != "letters":
             # The ledger may have a plan of the run, but no fact of the run itself.
             if not facts.facts and (plan := merge.pick_plan(facts)):
-                run.adopt_plan(plan.shards, plan.schema, plan.streams, plan.warnings, plan.notices)
+                run.adopt_stored_plan(plan)
                 run.advance_phase()
             self.results.await_own_plan(task, run, facts)
 

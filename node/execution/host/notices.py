@@ -181,6 +181,10 @@ class JobNotices:
             self._writes[index] = remote.writes
         self._add_pending(remote)
 
+    def adopt_messages(self, other: "JobNotices") -> None:
+        """Add the warnings and the notes of plugins that were derived from this job's."""
+        self._add_pending(other.pending.select_messages())
+
     def _add_pending(self, notices: JobCounts) -> None:
         with _pending_lock:
             self.pending.add_notices(notices)

@@ -31,7 +31,7 @@ from node.execution.jobs.planning import PlanInterrupted, RunPlanner
 from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.pipeline.task_identity import decode_identity
 from plugins.catalog.capabilities import DiscardsRuns, require_capability
-from state.facts import merge_schema_changes
+from state.facts import merge_fields, merge_schema_changes
 
 if TYPE_CHECKING:
     from node.execution.jobs.trial import ChooseTarget
@@ -55,10 +55,16 @@ async def plan_shards(run: JobRun) -> JobReport:
 
     await take_over_foreign_sink(plugins, [stream.fault.code for stream in plan.streams if stream.fault])
     counts = planner.published["counts"] if planner.published else JobCounts()
-    pending = plugins.notices.pending.select_warnings()
+    pending = plugins.notices.pending.select_messages()
     warnings = merge_schema_changes(pending.warnings, counts.warnings)
     notices = merge_notices(pending.notices, counts.notices, warnings, counts.schema_changes, counts.changed)
-    counts = msgspec.structs.replace(counts, warnings=warnings, notices=notices, names=plugins.binder.found or None)
+    counts = msgspec.structs.replace(
+        counts,
+        fields=merge_fields(pending.fields, counts.fields),
+        warnings=warnings,
+        notices=notices,
+        names=plugins.binder.found or None,
+    )
 
     report = PlannedReport(
         **run.job.report_header,

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from collect_node._plugin.notices import PLAIN_WARNING, Notice, as_warning
-from collect_node._plugin.outcomes import DISMISSIBLE, UNAPPLIED_DELETES
+from collect_node._plugin.outcomes import DISMISSIBLE, RETURNED_ROWS, UNAPPLIED_DELETES
 from collect_node._plugin.remedies import Remedy, SetOption
 from collect_node.plugin import Batch, CollectError, Comparable, Sink, Source, Verifiable
 from collect_node.plurals import format_count
@@ -58,9 +58,6 @@ if TYPE_CHECKING:
     from node.execution.row_comparison.key_sets import KeySets
     from node.execution.row_comparison.spill import Spill
 
-RETURNED_ROWS = Notice(
-    "returned-rows", summary="rows that on_delete has removed are back in the source, but not in the copy", effect="gap"
-)
 _REASONS: dict[Doubt, str] = {
     "went-back": "the source went back, so it may have lost them in a restore",
     "no-cursor": "the last cursor is unknown, so a restore looks like deletes (a hidden cursor needs a mask_key)",

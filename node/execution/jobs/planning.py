@@ -450,7 +450,7 @@ class RunPlanner:
             if isinstance(sink, Verifiable):
                 await compare_with_twin_cursor(plugins, index, source, sink)
                 await verify_sink(plugins, index, sink, may_rewind=True)
-                self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
+                self._plugins.notices.adopt_messages(plugins.notices)
             stream = plugins.info.stream_name
             if stream and isinstance(sink, HasReferences) and (index, stream) not in self._references:
                 self._references[index, stream] = await sink.find_references(plugins.info.job.key.task)

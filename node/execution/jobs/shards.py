@@ -99,7 +99,7 @@ class ShardRun:
 
         assert self.job.results is not None
         await self.publish_run(self.job.results.shards, JobCounts(written=self.job.results.records))
-        counts = self.plugins.notices.pending.select_warnings()
+        counts = self.plugins.notices.pending.select_messages()
         counts.writes = self.plugins.notices.sum_writes()
         return DoneReport(**self.job.report_header, counts=counts)
 
@@ -197,7 +197,7 @@ class ShardRun:
     def _switch_plugins(self, derived: JobPlugins) -> None:
         """Go on with derived plugins. The job keeps its notices, because the shared `NameBinder` warns there."""
         notices = self.plugins.notices
-        notices.pending.add_notices(derived.notices.pending.select_warnings())
+        notices.adopt_messages(derived.notices)
         derived.notices = notices
         self._run.plugins = derived
 
@@ -255,7 +255,7 @@ class ShardRun:
                     reported = dict(zip(results.shards, results.positions, strict=True))
                     await require_shards(plugins.info, plugins.notices, index, verifiable, reported)
                     await review_unseen_rows(plugins, index, sink, counts)
-                self.plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
+                self.plugins.notices.adopt_messages(plugins.notices)
                 runs[plugins.info.spec.sink[index]["table"]] = _summarize_run(plugins, index, results.shards, counts)
         return runs
 

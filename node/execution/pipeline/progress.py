@@ -341,7 +341,7 @@ class ShardProgress:
             self._plugins.notices.report(as_warning(DELETES_HELD_BACK))
         for source in (self._live, self._plugins.notices.pending):
             if source.warnings:
-                counts.add_notices(source.select_warnings())
+                counts.add_notices(source.select_messages())
 
     def keep_uncommitted_letters(self) -> None:
         """Add the uncommitted dead letters to the last report, so that the user sees why the shard has failed."""

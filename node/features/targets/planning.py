@@ -105,7 +105,7 @@ async def plan_targets(plugins: JobPlugins) -> PlannedReport:
     if list_error:
         plugins.notices.report(as_warning(f"the run uses the previous list of targets: {list_error}"))
         shards[0] = replace(shards[0], snapshot=list_error)
-    counts = plugins.notices.pending.select_warnings()
+    counts = plugins.notices.pending.select_messages()
     return PlannedReport(**job.report_header, plans=tuple(shards), counts=counts, error=list_error, fault=fault)
 
 

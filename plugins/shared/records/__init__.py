@@ -5,7 +5,6 @@
     mysql_json    spells the numbers in JSON so that MySQL does not round them
     avro          reads Avro records with their schema
     messages      reads a message of a queue as a record, and fills `{field}` in the key of a message
-    repeats       the notice that the rows of an interrupted run would be stored again
     added_fields  the option `add_fields`
     error_messages  tells a server's error message from a record
     status_envelopes  reads the code and the message in which an API wraps its data

@@ -7,7 +7,8 @@ changed it, the staged rows are written once more, as an ordinary update. What d
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from collect_node._plugin.notices import Notice, NoticeText, as_warning
+from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.outcomes import CHANGED_BY_TRIGGER
 from plugins.sql.database import Database, Row, find_assigned_columns
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.schema_manager import SchemaManager
@@ -17,7 +18,6 @@ _WRITE = re.compile(
     r"""(?:"([^"]+)"|`([^`]+)`|\[([^\]]+)\]|(\w+))""",
     re.IGNORECASE,
 )
-CHANGED_BY_TRIGGER = Notice("changed-by-trigger", summary="a trigger has changed the rows of the copy", effect="gap")
 _REMEDY = "for an exact copy, disable or drop it while the task runs"
 
 

@@ -24,6 +24,7 @@ from node.commands.cli.cluster.conflicts import (
     print_dismissed,
     print_newest_conflicts,
 )
+from node.commands.cli.cluster.earlier_warnings import fetch_affected_tasks
 from node.commands.cli.session import (
     DEFAULT_ENDPOINT,
     SLOW_NODE_REMEDY,
@@ -243,7 +244,7 @@ async def _fetch_diagnoses(client: AsyncClient) -> list[Diagnosis]:
         return [_diagnose_connection(url, error) for url in error.urls]
 
     concerns = health.concerns if health else []
-    diagnoses = await client.diagnose_nodes()
+    diagnoses = [*await client.diagnose_nodes(), *await fetch_affected_tasks(client)]
     if not concerns:
         return [Diagnosis(check="mesh", state="good", what="all nodes work"), *diagnoses]
     if any(diagnosis.check == "regions" for diagnosis in diagnoses):  # they would be reported twice

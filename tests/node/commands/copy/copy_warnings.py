@@ -18,5 +18,5 @@ def copy_at_home(*arguments: str, code: int = 0) -> list[str]:
     return result.warnings + [text for text in result.notes if NO_COLUMN in text]
 
 
-def select_warnings(warnings: list[str], part: str) -> list[str]:
+def select_messages(warnings: list[str], part: str) -> list[str]:
     return [text.partition(part)[2].partition(";")[0] for text in warnings if part in text]

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from plugins.sql.reading.new_columns import MAX_SEARCHED_ROWS
-from tests.node.commands.copy.copy_warnings import copy_afresh, select_warnings
+from tests.node.commands.copy.copy_warnings import copy_afresh, select_messages
 from tests.plugins.databases import open_session, query_sqlite
 
 pytestmark = pytest.mark.slow
@@ -33,13 +33,13 @@ def test_only_columns_with_missing_values_are_named(
             source.run(f"ALTER TABLE t ADD {column} int")
             source.run(f"UPDATE t SET {column} = 7 WHERE id = {key}")
         for _ in range(2):
-            named = select_warnings(copy_afresh(*command), GAP)
+            named = select_messages(copy_afresh(*command), GAP)
             missing = [name for name in columns if not query_sqlite(Path("out.db"), f"SELECT 1 FROM t WHERE {name}")]
             assert named == [", ".join(missing)]
 
         query_sqlite(Path("out.db"), "ALTER TABLE t DROP later")
         source.run("INSERT INTO t (id, n) VALUES (4, 4)")
-        assert "later" in select_warnings(copy_afresh(*command), GAP)
+        assert "later" in select_messages(copy_afresh(*command), GAP)
 
 
 def test_a_table_that_is_too_large_to_search_warns_once() -> None:
@@ -49,4 +49,4 @@ def test_a_table_that_is_too_large_to_search_warns_once() -> None:
     copy_afresh(*command)
 
     query_sqlite(Path("in.db"), "ALTER TABLE t ADD note TEXT")
-    assert [select_warnings(copy_afresh(*command), GAP) for _ in range(2)] == [["note"], []]
+    assert [select_messages(copy_afresh(*command), GAP) for _ in range(2)] == [["note"], []]

@@ -14,7 +14,7 @@ import pytest
 from collect_node import Client
 from node.spec.toml import format_task_file
 from plugins.sql.writing.state import POSITIONS
-from tests.node.commands.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_warnings
+from tests.node.commands.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_messages
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
 from tests.plugins.shared.tables.stores import STORES
@@ -108,7 +108,7 @@ def test_a_null_field_is_named_once(
     ]
     for key, (row, named) in enumerate(nights):
         serve_rows({"id": key, **row})
-        assert select_warnings(copy_afresh("task.toml"), NO_COLUMN) == named
+        assert select_messages(copy_afresh("task.toml"), NO_COLUMN) == named
     assert {row["id"]: row["closed"] for row in store.read_table("copied")} == {0: None, 1: None, 2: None, 3: 7}
 
 
@@ -119,14 +119,14 @@ def test_the_first_value_of_a_null_field_leaves_no_gap(url: str, copy: Any) -> N
     copy(*command)
 
     serve_rows({"id": 2, "closed": 7, "owner": "ann"})
-    assert select_warnings(copy(*command), "are NULL in the earlier rows: ") == ["owner"]
+    assert select_messages(copy(*command), "are NULL in the earlier rows: ") == ["owner"]
 
 
 @pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])
 @pytest.mark.parametrize("options", [(), ("--key", "id")])
 def test_a_full_copy_names_a_null_field_once(url: str, copy: Any, options: tuple[str, ...]) -> None:
     serve_rows({"id": 1, "closed": None}, {"id": 2, "closed": None})
-    named = [select_warnings(copy(url, "out.duckdb", *options), NO_COLUMN) for _ in range(3)]
+    named = [select_messages(copy(url, "out.duckdb", *options), NO_COLUMN) for _ in range(3)]
     assert named == [["closed"], [], []]
 
 
@@ -151,7 +151,7 @@ def test_a_value_in_another_shard_counts() -> None:
         row = {"id": number, "closed": None, "late": 5 if number == 1 else None, "pad": "x" * 500}
         Path(f"in/{number}.jsonl").write_text(f"{json.dumps(row)}\n" * 3000)
     warnings = copy_afresh("in/*.jsonl", "out.duckdb", "--sink-table", "t", "--set", "limits.shards=3")
-    assert select_warnings(warnings, NO_COLUMN) == ["closed"]
+    assert select_messages(warnings, NO_COLUMN) == ["closed"]
 
 
 def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path: Path) -> None:
@@ -171,7 +171,7 @@ def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path:
                 serve_rows({"id": 1, "at": version, "closed": None})
                 run = client.run(task).tasks[0].run
                 assert run is not None
-                assert (select_warnings(run.notes, NO_COLUMN), run.new_fields) == (named, {})
+                assert (select_messages(run.notes, NO_COLUMN), run.new_fields) == (named, {})
                 assert any('set key = ["id"] in the sink' in text for text in run.warnings)
 
             serve_rows({"id": 1, "at": 3})
@@ -204,16 +204,16 @@ def test_rejected_rows_are_told_until_they_are_reloaded(copy: Any) -> None:
     command = (*ORDERS, "--write-mode", "upsert")
     create_strict_table()
     add_orders(5554443332224)
-    assert select_warnings(copy(*command, code=3), REJECTED) == []
-    assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_messages(copy(*command, code=3), REJECTED) == []
+    assert select_messages(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
     add_orders(5554443332225, 5554443332226)
-    assert select_warnings(copy(*command, code=3), REJECTED) == ["1 row, which the copy may lack"]
-    assert select_warnings(copy(*command), REJECTED) == ["3 rows, which the copy may lack"]
+    assert select_messages(copy(*command, code=3), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_messages(copy(*command), REJECTED) == ["3 rows, which the copy may lack"]
     assert b"555444333222" not in Path("dwh.db").read_bytes()
 
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2 WHERE qty > 5554443332224")
-    assert select_warnings(copy(*command, "--reload", code=3), REJECTED) == []
-    assert select_warnings(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_messages(copy(*command, "--reload", code=3), REJECTED) == []
+    assert select_messages(copy(*command), REJECTED) == ["1 row, which the copy may lack"]
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 2")
     assert (copy(*command, "--reload"), copy(*command)) == ([], [])
     rows = "SELECT * FROM orders ORDER BY id"
@@ -238,7 +238,7 @@ def test_retries_count_a_rejected_row_at_the_cursor_once() -> None:
     create_strict_table()
     add_orders(1)
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 50 WHERE id = 2")
-    counts = [select_warnings(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
+    counts = [select_messages(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
     assert counts[1:] == [["1 row, which the copy may lack"]] * 2
 
 
@@ -250,7 +250,7 @@ def test_the_sink_learns_of_rows_that_only_the_state_folder_knew() -> None:
     as_in_3_1 = "json_remove(high, '$[0].rejected', '$[0].adds_rejected')"
     query_sqlite(Path("dwh.db"), f"UPDATE {POSITIONS} SET high = {as_in_3_1} WHERE shard = 'bookmarks'")
     for copy in (copy_at_home, copy_afresh):
-        assert select_warnings(copy(*command), REJECTED) == ["2 rows, which the copy may lack"]
+        assert select_messages(copy(*command), REJECTED) == ["2 rows, which the copy may lack"]
 
 
 @pytest.mark.parametrize("sink", ["out/", "out.duckdb", "delta:lake"])
@@ -259,9 +259,9 @@ def test_rejected_lines_of_an_inbox_are_told_until_a_full_refresh(sink: str) -> 
     Path("in").mkdir()
     Path("in/1.jsonl").write_text('{"id": 1}\n{"id":\n{"id": 3}\n')
     copy_afresh(*command, code=3)
-    assert select_warnings(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_messages(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
     Path("in/2.jsonl").write_text('{"id": 4}\n')
-    assert select_warnings(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
+    assert select_messages(copy_afresh(*command), REJECTED) == ["1 row, which the copy may lack"]
 
     Path("in/1.jsonl").write_text('{"id": 1}\n{"id": 2}\n{"id": 3}\n')
     assert (copy_afresh(*command, "--full-refresh", "--yes"), copy_afresh(*command)) == ([], [])
@@ -273,5 +273,5 @@ def test_rejected_rows_of_a_target_are_told() -> None:
     add_orders(*[1] * 200, "many", file="a.db")
     add_orders(file="b.db")
     copy_afresh(*command, code=3)
-    assert len(select_warnings(copy_afresh(*command), REJECTED)) == 1
+    assert len(select_messages(copy_afresh(*command), REJECTED)) == 1
     assert (copy_afresh(*command, "--set", "expect.dismiss=rejected"), copy_afresh(*command)) == ([], [])

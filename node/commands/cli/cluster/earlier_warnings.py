@@ -1,0 +1,104 @@
+"""Finds the tasks whose last run got a warning from version 3.5.0 where this version stops, or ends as "partial".
+
+A run keeps only the text of such a warning, so this module matches that text. It uses nothing but the list of tasks,
+so it also works on a mesh that has not been upgraded yet.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+
+import msgspec
+
+from collect_node import AsyncClient
+from collect_node._plugin import outcomes
+from collect_node._plugin.notices import Notice
+from collect_node.schema.cluster import Diagnosis
+from collect_node.schema.spec import ExpectSpec
+from collect_node.schema.tasks import Task
+
+CHECK = "upgrade"
+_REPEATED_TABLE = "each run appends all its rows again"
+_WARNINGS = {
+    outcomes.NESTED_PAGES: "rows may be missing: records selects nested lists",
+    outcomes.ERROR_PAGE: "rows may be missing: the response has none",
+    outcomes.INCOMPLETE_ANSWER: "answer lacks rows|rows may be missing: the API has truncated",
+    outcomes.MISSING_PAGES: "rows may be missing: |the pages ended after",
+    outcomes.CRAWL_LIMIT: "a list was not followed further after",
+    outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete",
+    outcomes.ERROR_DOWNLOAD: r"downloads such as \S+ are web pages",
+    outcomes.UNMATCHED_SELECTOR: r"finds nothing in (any page|[\d,]+ pages?)|no row has a value for",
+    outcomes.REPEATED_ITEMS: "the last crawl is no longer known",
+    outcomes.REPEATED_FILE: "has rows that equal those of a replaced|files that were collected have been replaced",
+    outcomes.PARTIAL_FILE: "its beginning as a row; remove",
+    outcomes.LOST_VALUES: "had values in .* were lost with",
+    outcomes.FOREIGN_ROWS: "deletes up to .* may not have been from this task",
+    outcomes.KEY_COLLISION: (
+        "items were left out that have the same url as|if both pass the filter|several rows have the same"
+        "|is not unique in the source|the key column .* was widened"
+    ),
+    outcomes.LOST_DEFINITIONS: "was created again with new columns",
+    outcomes.BYPASSED_VIEWS: "do not reach the materialized view",
+    outcomes.LOST_DIGITS: "times are read to the microsecond",
+    outcomes.REPEATED_RUN: "rows are stored twice, because the function|has ended early, so the messages",
+    outcomes.LOST_MESSAGES: (
+        r"expired before they were read|was created anew (\(its id|during)|went back to offset"
+        r"|a partition of \S+ went back|trimmed past the last entry"
+    ),
+    outcomes.UNREADABLE_TABLES: "tables left out: .*may not read the schema",
+    outcomes.RETURNED_ROWS: "source again has rows that on_delete",
+    outcomes.UNAPPLIED_DELETES: (
+        "on_delete was not applied|finds no deleted rows|despite on_delete(?!.*restore has brought)"
+        "|to which other rows refer|transforms now drop keeps its earlier|refuses to delete a row"
+        "|has rows from elsewhere, so it keeps|that this source lacks: on_delete"
+    ),
+    outcomes.STALE_ROWS: "rows of a run that never finished|an upsert into MongoDB does not remove",
+    outcomes.CHANGED_BY_TRIGGER: "differs from its source in .* because of",
+    outcomes.UNCOMMITTED_CHANGES: "the last changes (cannot be committed|are not in the tables yet)",
+}
+"""A doubt or a gap -> the pattern of the warnings that it has replaced. The first match counts."""
+
+
+async def fetch_affected_tasks(client: AsyncClient) -> list[Diagnosis]:
+    """Examine the tasks that are likely to run again: those with a name, and those that wait for their next run."""
+    tasks = {task.id: task async for task in client.iter_tasks(name="*")}
+    tasks |= {task.id: task async for task in client.iter_tasks(state=["scheduled"])}
+
+    diagnoses = []
+    for task in tasks.values():
+        # Only a single task comes with its streams.
+        whole = await client.get_task(task.id) if task.mode == "incremental" and task.run else task
+        diagnoses += diagnose_task(whole)
+    return diagnoses
+
+
+def diagnose_task(task: Task) -> Iterator[Diagnosis]:
+    label = f"task {task.name or task.id}"
+    for stream in task.streams:
+        if _REPEATED_TABLE in stream.warnings:
+            yield Diagnosis(
+                check=CHECK,
+                state="warning",
+                what=f"{label} stops at the table {stream.name}, of which {_REPEATED_TABLE}",
+                remedy='give that table a cursor, or set mode = "append" for it in [streams]',
+            )
+
+    if task.run is None or task.run.error:  # such a run has told the user already
+        return
+    rules = outcomes.NoticeRules(msgspec.convert(task.spec.get("expect", {}), ExpectSpec).dismissed)
+    for notice, warning in _match_warnings(task.run.warnings).items():
+        if not rules.accepts(notice):
+            outcome = "stop" if notice.effect == "doubt" else "end as partial"
+            yield Diagnosis(
+                check=CHECK,
+                state="warning",
+                what=f"{label} may {outcome} from now on, because its last run has warned: {warning}",
+                remedy=f"remove the cause. To accept it, {rules.suggest_dismissal(notice.kind)}",
+            )
+
+
+def _match_warnings(warnings: Iterable[str]) -> dict[Notice, str]:
+    matches: dict[Notice, str] = {}
+    for warning in warnings:
+        if notice := next((notice for notice, pattern in _WARNINGS.items() if re.search(pattern, warning)), None):
+            matches.setdefault(notice, warning)
+    return matches
