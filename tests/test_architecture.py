@@ -643,6 +643,24 @@ def test_no_plugin_spells_a_command(product: SyntaxNodes) -> None:
     assert not wrong, "\n".join(wrong)
 
 
+def test_each_notice_declares_its_effect(product: SyntaxNodes) -> None:
+    """Only `outcomes` passes a notice on to `warn`. mypy checks that `report` gets a `NoticeText`, and no plain one."""
+    wiring = {"collect_node/_plugin/context.py", "node/execution/host/notices.py", "node/execution/host/plugins.py"}
+    wrong = [
+        f"{format_path(path)}:{node.lineno}"
+        for path, node in product
+        if (isinstance(node, ast.Attribute) and node.attr == "warn" and format_path(path) not in wiring)
+        or (is_call(node, "Notice") and path.name != "outcomes.py" and declares_loss(node))
+    ]
+    assert not wrong, "report as_note(...), as_warning(...), or a doubt or a gap of `outcomes`:\n" + "\n".join(wrong)
+
+
+def declares_loss(notice: ast.Call) -> bool:
+    return any(
+        keyword.arg == "effect" and ast.unparse(keyword.value) in ("'doubt'", "'gap'") for keyword in notice.keywords
+    )
+
+
 def test_each_phrase_has_words_and_each_template_has_a_phrase(product: SyntaxNodes) -> None:
     """A misspelt name would leave a gap in a message, or give a command the words of a task."""
     calls = [node for _, node in product if is_call(node, "Phrase", "SetOption")]
@@ -671,7 +689,7 @@ SEARCH_METHODS = {
 }  # fmt: skip
 FOREIGN_PHRASES = {
     " does not exist", "certificate verify failed", "verify failed", "no such table",
-    "out of range", "value in", "zero date", "Connect to ", " is larger than ",
+    "out of range", "value in", "zero date", "Connect to ", " is larger than ", "limit exceeded",
 }  # fmt: skip
 """These are searched in the messages of a database or a library. Some message of ours happens to have them too."""
 

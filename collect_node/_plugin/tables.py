@@ -208,7 +208,8 @@ def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is
 
 
 def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) -> NoticeText:
-    table = Phrase("shared-table" if has_active_writer else "own-table", "give the task a table of its own")
+    for_task = "give the task a table of its own"
+    table = Phrase("shared-table", for_task) if has_active_writer else Phrase("own-table", for_task)
     keep = SetOption("sink.on_delete", "keep", 'set on_delete = "keep" in the sink')
     problem = f"{place} has rows from elsewhere, so it keeps rows that the source or its filter no longer has"
     return UNAPPLIED_DELETES.attach(problem, (table, ", or ", keep))

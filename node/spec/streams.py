@@ -423,7 +423,7 @@ def refuse_repeated_rows(spec: TaskSpec, plan: StreamPlan) -> None:
     A Singer target may upsert by itself, and a site does not know the options of its sink. So those keep the warning.
     """
     repeating = filter(_repeats_rows_unasked, spec.sink)
-    may_upsert = all(table["plugin"] in ("singer", BUFFER_SINK) for table in repeating)
+    may_upsert = all(get_traits(table).may_upsert or table["plugin"] == BUFFER_SINK for table in repeating)
     if REPEATED_ROWS in plan.warnings and not may_upsert:
         raise Permanent(
             "it is read in full, so each run would append all its rows again",

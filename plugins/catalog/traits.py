@@ -35,6 +35,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         queue_options: The options in which the sink names a queue.
         has_hashes: The sink writes to a `hash` for each key, or to a `list` or a `stream`.
         may_be_trimmed: The server may drop messages before the source has read them.
+        may_upsert: The sink is a program, which may upsert by a key of its own.
         is_synthetic: It reads or stores nothing outside the process.
         runs_program: The option `program` names a program in `[exec]`.
         has_config_schema: That program describes its `config` in a JSON Schema.
@@ -66,6 +67,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     queue_options: tuple[str, ...] = ()
     has_hashes: bool = False
     may_be_trimmed: bool = False
+    may_upsert: bool = False
     is_synthetic: bool = False
     runs_program: bool = False
     has_config_schema: bool = False
@@ -103,7 +105,8 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "redis": PluginTraits(has_hashes=True, queue_options=("list", "stream")),
         "redis-stream": PluginTraits(may_be_trimmed=True),
         **dict.fromkeys(("bench", "discard"), PluginTraits(is_synthetic=True)),
-        **dict.fromkeys(("airbyte", "singer"), PluginTraits(runs_program=True, has_config_schema=True)),
+        "airbyte": PluginTraits(runs_program=True, has_config_schema=True),
+        "singer": PluginTraits(runs_program=True, has_config_schema=True, may_upsert=True),
         "exec": PluginTraits(runs_program=True),
         "python": PluginTraits(runs_function=True),
         "fields": PluginTraits(is_declarative=True, edits_fields=True),

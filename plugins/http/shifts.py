@@ -83,8 +83,8 @@ class _KnownRows:
         """Return the identity and the version of each row of a page. Without an id, both are the same."""
         versions = [hash(_encode(row)) for row in rows]
         if rows and self.id_field != "":
-            found = find_id_field(rows)
-            self.id_field = found if self.id_field in (None, found) else ""
+            field = find_id_field(rows)
+            self.id_field = field if self.id_field in (None, field) else ""
         if not self.id_field:
             self.has_twins |= len(set(versions)) < len(versions)
             return list(zip(versions, versions, strict=True))
@@ -279,7 +279,7 @@ class PageJoiner:
             return []
 
         recent = {identity for identity, _ in known.hash_rows(fresh)}
-        found: list[Any] = []
+        missed: list[Any] = []
         later = page
         later_address = _select_address(state)
         for address in reversed(self._addresses):
@@ -294,10 +294,10 @@ class PageJoiner:
             new = known.take_new_rows(earlier.items)
             new += await self._close_gap((earlier, address), (later, later_address))
             recent.update(identity for identity, _ in known.hash_rows(new))
-            found = new + found
+            missed = new + missed
             # If the first page has no known id, all rows that were read have been deleted.
             if has_old_row or (not address and known.id_field):
-                return found
+                return missed
             later = earlier
             later_address = address
 
@@ -310,15 +310,15 @@ class PageJoiner:
         A row lies between them if the list was longer for the first page than for the second, and they share no row.
         """
         pages = [first[0], second[0]]
-        found: list[Any] = []
+        missed: list[Any] = []
         was_joined = False
         has_changed = False
         for request in range(MAX_JOIN_REQUESTS):
             earlier, later = pages
             if earlier.total is None or later.total is None:  # the list ends in the first one
-                return found
+                return missed
             if not set(map(_encode, earlier.items)).isdisjoint(map(_encode, later.items)):
-                return found
+                return missed
 
             # An update may have pushed a row forward under the same total, so the second page must be read last. If
             # deletes further down keep lowering its total, the totals of an earlier pair count after a whole round.
@@ -326,19 +326,19 @@ class PageJoiner:
             was_joined |= later.total >= earlier.total
             has_ended_round = request > 0 and not readings
             if (readings and later.total >= earlier.total) or (has_ended_round and was_joined):
-                return found
+                return missed
             if has_ended_round and not has_changed:
                 self._false_alarms += 1
-                return found
+                return missed
 
             # The second page twice and then the first, to get out of step with a list that changes at each request.
             index = 0 if readings == 2 else 1
             page = await self._reread((first, second)[index][1])
             has_changed |= (page.total, page.items) != (pages[index].total, pages[index].items)
             pages[index] = page
-            found += self._known.take_new_rows(page.items)
+            missed += self._known.take_new_rows(page.items)
         self._raise_doubt("the list changes so fast that rows may have moved between two of its pages unseen")
-        return found
+        return missed
 
     # ---- rows that a new order has hidden
 
@@ -357,16 +357,16 @@ class PageJoiner:
                 self._raise_doubt(f"the pages overlap: they have {stored:,} rows, but the API reports {total:,}")
             return []
 
-        found, has_overlap = await self._search_pages(page, total)
+        missed, has_overlap = await self._search_pages(page, total)
         if len(known.ids) >= total:
-            return found
-        found += self._held  # without them rows are lacking, so different rows share an id
-        if has_overlap and self._taken + len(found) < total:
+            return missed
+        missed += self._held  # without them rows are lacking, so different rows share an id
+        if has_overlap and self._taken + len(missed) < total:
             self._raise_doubt(
-                f"the pages overlap: they have only {self._taken + len(found):,} different rows, but the API reports "
+                f"the pages overlap: they have only {self._taken + len(missed):,} different rows, but the API reports "
                 f"{total:,}"
             )
-        return found
+        return missed
 
     async def _search_pages(self, page: ApiPage, total: int) -> tuple[list[Any], bool]:
         """Request the pages again until the known rows reach the total.
@@ -375,24 +375,24 @@ class PageJoiner:
             The new rows, and whether the last reading has had the same row on two pages.
 
         """
-        found: list[Any] = []
+        missed: list[Any] = []
         has_overlap = self._trail.repeats > len(self._held)
         if not (page.is_numbered and page.can_reread):
-            return found, has_overlap
+            return missed, has_overlap
 
         for _ in range(MAX_SEARCHES):
-            count = len(found)
+            count = len(missed)
             versions: list[int] = []
             for address in _list_distinct_addresses(self._addresses):
                 if len(self._known.ids) >= total:
-                    return found, False
+                    return missed, False
                 rows = (await self._reread(address)).items
                 versions += [hash(_encode(row)) for row in rows]
-                found += self._known.take_new_rows(rows)
+                missed += self._known.take_new_rows(rows)
             has_overlap = len(set(versions)) < len(versions)
-            if len(found) == count:
+            if len(missed) == count:
                 break
-        return found, has_overlap
+        return missed, has_overlap
 
 
 def _select_address(state: PageState) -> PageState:

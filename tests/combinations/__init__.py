@@ -15,6 +15,7 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_targets`: the same histories for one of two targets, and for the source `python`.
 - `api`, `test_apis`: the same histories for a REST API.
+- `paged_api`, `test_pages`: an API whose pages are short, overlap, shift or are refused.
 - `test_rare_values`: the same histories for further sources and events, and for merged tables.
 - `test_batches`: the same parts and model for many small tasks that fill one table.
 - `test_small_tasks`: generated small tasks end the same in a batch as alone.

@@ -50,6 +50,11 @@ def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
     return content is not Content.NOTHING and (content.is_of_other_job or sink.is_edited or sink.content.is_foreign)
 
 
+def _index_origins(job: CopyJob) -> dict[str, str]:
+    """Map `TaskIdentity.request` to an origin. A whole copy and a sample (`--limit`) of one source have one each."""
+    return {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
+
+
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     """Say what a destination holds, as this job sees it.
 
@@ -63,8 +68,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
         return Content.NOTHING
 
     identity = sink.identity
-    # A whole copy and a sample (`--limit`) of one source have different origins. Both count as this source.
-    origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
+    origins = _index_origins(job)
     # A take-over marks the rows of others with the run "0". It stays if the run that was to replace them has failed.
     is_only_taken_over = sink.content.history.run == "0"
     if identity is None or identity.request not in origins or is_only_taken_over:
@@ -269,7 +273,7 @@ class Destinations:
 
         # A list that its consumers have emptied gets no row twice.
         has_rows = sink.content.records if is_redis_log(sink.table) else sink.is_log and sink.content.has_records
-        is_own = sink.identity is not None and sink.identity.request == hash_request(PRIVATE_MESH_ID, job.origin)
+        is_own = sink.identity is not None and _index_origins(job).get(sink.identity.request) == job.origin
         return bool(has_rows) and is_own and not sink.has_other_filter
 
     def _judge_content(self, sink: InspectedSink, *, continues: bool) -> Content:

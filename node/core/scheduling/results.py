@@ -78,7 +78,7 @@ MAX_CLEARED_PER_FACT = 10_000
 MAX_REPEATS = 3
 """How often a run repeats finished shards whose rows a sink no longer has, before it fails."""
 MAX_COUNTED_CAUSES = 50
-"""Causes of failed attempts that are told apart for one tenant. A plugin may invent any number of codes."""
+"""Causes of failed attempts that are reported apart for one tenant. A plugin may invent any number of codes."""
 PROGRESS_INTERVAL = 1.0
 """Seconds between two progress facts of a run. Shorter makes ledgers grow and gains little, because the sink's
 position is what counts.
@@ -425,7 +425,7 @@ class ResultRecorder:
         pinned = (msgspec.structs.replace(p, affinity=run.step.node) if p.pinned else p for p in report.plans)
         shards = [PlannedShard(*msgspec.structs.astuple(plan)) for plan in pinned]
         node = run.step.node or ""
-        told = report.counts.select_messages()
+        reported = report.counts.select_messages()
         plan = RunPlan(
             run.token,
             shards,
@@ -433,10 +433,10 @@ class ResultRecorder:
             report.notes,
             report.schema,
             list(report.stream_plans),
-            told.warnings,
+            reported.warnings,
             report.counts.names,
-            told.notices,
-            told.fields,
+            reported.notices,
+            reported.fields,
         )
         self.scheduler.queue_plan(task, run.name, plan)
 

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from node.execution.checks import (
     cursor_gaps,
     empty_input,
+    lost_messages,
     missing_cursor,
     partial_partitions,
     plan_size,
@@ -32,6 +33,7 @@ BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
     lambda run: plan_size.check_plan_size(run.shards),
     replaced_server.check_planned_server,
     rewinds.check_planned_rewind,
+    lost_messages.check_lost_messages,
     cursor_gaps.check_planned_gaps,
 )
 BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (

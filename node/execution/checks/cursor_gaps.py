@@ -19,13 +19,12 @@ from collect_node._plugin.tables import DELETED_AT
 from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import hash_position
 from node.core.protocol.run_notes import EMPTY
-from node.execution.checks.lost_messages import check_lost_messages
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
-from plugins.catalog.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
+from plugins.catalog.capabilities import COLUMNS_KEY, ListsColumns
 from plugins.catalog.traits import get_traits
 
 ADDED_KEY = "\ncolumns added at"
@@ -37,9 +36,7 @@ MAX_NAMES_LENGTH = 80
 def check_planned_gaps(run: PlannedRun) -> None:
     source = run.source
     info = run.plugins.info
-    if isinstance(source, ReadsOffsets):
-        check_lost_messages(run, source.gaps)
-    elif isinstance(source, ListsColumns):
+    if isinstance(source, ListsColumns):
         gaps = _compare_columns(run, source)
         run.state.update(check_gaps(info, gaps, run.notices.report, _suggest_filling(info)))
 

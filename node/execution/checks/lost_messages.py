@@ -4,19 +4,21 @@ The run that finds a loss is partial. Later runs succeed, but the copy still lac
 the user dismisses that one loss, or all of its kind.
 """
 
-from collections.abc import Sequence
-
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.notices import as_warning
 from collect_node._plugin.outcomes import LOST_MESSAGES
 from node.execution.checks.rewinds import GAPS_KEY, MAX_GAPS, format_gap
 from node.execution.checks.subjects import PlannedRun
 from node.execution.pipeline.provenance import ALL_REWINDS, list_dismissed
+from plugins.catalog.capabilities import ReadsOffsets
 
 
-def check_lost_messages(run: PlannedRun, gaps: Sequence[NoticeText]) -> None:
-    """Report the new `gaps`, warn of the earlier ones, and keep both in the source state."""
+def check_lost_messages(run: PlannedRun) -> None:
+    """Report the new gaps of the source, warn of the earlier ones, and keep both in the source state."""
+    if not isinstance(run.source, ReadsOffsets):
+        return
+    gaps = run.source.gaps
     info = run.plugins.info
     for gap in gaps:
         run.notices.report(replace(gap.notice, table=info.stream_name).attach(gap.problem, gap.remedy))

@@ -213,8 +213,8 @@ class TargetRun:
         names = plugins.binder.found
         names = BoundNames(names.columns, held_back=names.held_back)  # the others must match in each target
         pending = plugins.notices.pending.select_messages()
-        told = Totals(fields=pending.fields, warnings=pending.warnings, names=names or None, notices=pending.notices)
-        self.totals = self.totals.add(told)
+        added = Totals(fields=pending.fields, warnings=pending.warnings, names=names or None, notices=pending.notices)
+        self.totals = self.totals.add(added)
         return not (self.failures or all(table.state.stream.run for table in planner.tables))
 
     def _record_failure(self, name: str, report: JobReport) -> None:

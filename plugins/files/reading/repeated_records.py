@@ -121,7 +121,7 @@ class RecordSamples:
             filter(self._has_first_record, segments), lambda segment: self._identify_origin(segment.input_file)
         )
         unproven = None
-        found = set[int]()
+        repeated = set[int]()
         for sample in self._superseded.values():
             if sample.checksums == []:  # the old file had no records
                 continue
@@ -131,9 +131,9 @@ class RecordSamples:
                 checksums = self._read_checksums(segment, is_searched=bool(wanted))
                 self.has_compared = True
                 equal |= wanted.intersection(checksums.values)
-                if len(equal) > min_share * len(wanted) and not equal <= found:
-                    found |= equal
-                    unproven = Repetition(segment, len(found))
+                if len(equal) > min_share * len(wanted) and not equal <= repeated:
+                    repeated |= equal
+                    unproven = Repetition(segment, len(repeated))
                     if unproven.is_evident:
                         return unproven
                 if checksums.is_partial or (checksums.values and (sample.is_partial or not wanted)):

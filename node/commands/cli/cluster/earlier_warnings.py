@@ -13,7 +13,7 @@ from collect_node import AsyncClient
 from collect_node._plugin import outcomes
 from collect_node._plugin.notices import Notice
 from collect_node.schema.cluster import Diagnosis
-from collect_node.schema.spec import ExpectSpec
+from collect_node.schema.spec import Expectations
 from collect_node.schema.tasks import Task
 
 CHECK = "upgrade"
@@ -84,7 +84,7 @@ def diagnose_task(task: Task) -> Iterator[Diagnosis]:
 
     if task.run is None or task.run.error:  # such a run has told the user already
         return
-    rules = outcomes.NoticeRules(msgspec.convert(task.spec.get("expect", {}), ExpectSpec).dismissed)
+    rules = outcomes.NoticeRules(msgspec.convert(task.spec.get("expect", {}), Expectations).dismissed)
     for notice, warning in _match_warnings(task.run.warnings).items():
         if not rules.accepts(notice):
             outcome = "stop" if notice.effect == "doubt" else "end as partial"

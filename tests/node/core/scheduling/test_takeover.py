@@ -2,10 +2,13 @@
 
 import pytest
 
+from collect_node._plugin.outcomes import LOST_MESSAGES
+from collect_node.plugin import ShardPlan
 from gossip.member import MemberState
 from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobCounts
+from node.core.protocol.run_notes import CHOICES
 from node.core.scheduling.executor import HOLDING_INTERVAL
 from state.facts import StewardClaim, Totals, make_fact_key
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
@@ -82,6 +85,38 @@ def test_the_run_of_a_dead_steward_continues_under_another() -> None:
     advance_all(rest, 1.0)
     assert [harness.run_state(task) for harness in rest] == ["succeeded"] * 2
     assert rest[0].get_run_fact(task).totals.written == 30  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize("reporter", ["plan", "shard"])
+def test_a_gap_and_a_note_outlast_their_steward(reporter: str) -> None:
+    told = JobCounts(fields={CHOICES: ["a note"]}, warnings=("lost",), notices={"lost": LOST_MESSAGES})
+    counts = {kind: told if kind == reporter else JobCounts() for kind in ("plan", "shard")}
+    harnesses = make_mesh("a", "b", "c")
+    (task,) = harnesses[0].submit(make_spec("many"))
+    deliver_messages(*harnesses)
+    old = find_steward(harnesses, task)
+    (planner,) = [harness for harness in harnesses if harness.jobs]
+    plans = (ShardPlan(key="x"), ShardPlan(key="y"))
+    planner.end_job(planner.only_job("plan"), "planned", plans=plans, counts=counts["plan"])
+    advance_all(harnesses, 0.5)
+    first = next(harness for harness in harnesses if harness.find_jobs("shard"))
+    first.end_job(first.find_jobs("shard")[0], counts=counts["shard"])
+    advance_all(harnesses, 0.5)
+
+    rest = [harness for harness in harnesses if harness is not old]
+    for harness in rest:
+        live = [make_member(other.name) for other in rest]
+        harness.set_members(*live, make_member(old.name, state=MemberState.DEAD, since=old.now))
+    advance_all(rest, 5.5)
+    for kind in ("shard", "publish"):
+        for harness in rest:
+            for job in harness.find_jobs(kind, task):
+                harness.end_job(job, written=10)
+        advance_all(rest, 1.0)
+
+    fact = rest[0].get_run_fact(task)
+    assert (fact.state, fact.error, fact.error_code) == ("partial", "lost", "gap")
+    assert fact.totals.fields[CHOICES] == ["a note"]
 
 
 def test_an_executor_continues_a_job_that_a_new_steward_leases_again() -> None:

@@ -1,0 +1,51 @@
+"""`collect doctor` lists the tasks whose warnings of 3.5.0 now stop them. The texts are those of that version."""
+
+import msgspec
+import pytest
+
+from collect_node.schema.tasks import Run, StreamStatus, Task
+from node.commands.cli.cluster.earlier_warnings import diagnose_task
+
+SHORT = "rows may be missing: the pages ended after 40 rows, but the API reports 100"
+
+
+def make_task(*warnings: str, error: str | None = None, **fields: object) -> Task:
+    required = {field.name: None for field in msgspec.structs.fields(Task) if field.required}
+    run = Run(id="1", state="succeeded", warnings=list(warnings), error=error)
+    return Task(**required | {"name": "orders", "spec": {}, "run": run} | fields)
+
+
+@pytest.mark.parametrize(
+    ("warning", "outcome", "name"),
+    [
+        (SHORT, "stop", "missing-pages"),
+        ("rows may be missing: records selects nested lists, and more says that", "stop", "nested-pages"),
+        ("table t had values in note, which this task does not write, and they were lost with", "stop", "lost-values"),
+        ("up to 3 messages of t expired before they were read (offsets 1 to 3", "end as partial", "lost-messages"),
+    ],
+)
+def test_a_warning_that_now_stops_is_listed_with_its_line(warning: str, outcome: str, name: str) -> None:
+    (diagnosis,) = diagnose_task(make_task(warning))
+    assert diagnosis.what == f"task orders may {outcome} from now on, because its last run has warned: {warning}"
+    assert diagnosis.remedy.endswith(f'set expect.dismiss = "{name}"')
+
+
+def test_a_table_that_is_appended_again_and_again_is_listed() -> None:
+    required = {field.name: None for field in msgspec.structs.fields(StreamStatus) if field.required}
+    stream = StreamStatus(**required | {"name": "tags", "warnings": ["each run appends all its rows again"]})
+    (diagnosis,) = diagnose_task(make_task(streams=[stream]))
+    assert "stops at the table tags" in diagnosis.what
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        make_task("the copy has no key"),
+        make_task("only some rows pass the policy, so rows may be missing; give BYPASSRLS to the user"),
+        make_task(SHORT, spec={"expect": {"dismiss": "missing-pages"}}),
+        make_task(SHORT, error=SHORT),
+        make_task(run=None),
+    ],
+)
+def test_other_tasks_are_not_listed(task: Task) -> None:
+    assert list(diagnose_task(task)) == []
