@@ -124,6 +124,7 @@ nav:
       - Database privileges: privileges.md
       - Structure in a migration: migration-structure.md
       - Guarantees: guarantees.md
+      - Doubts and gaps: doubts.md
       - node.toml: repository/node.example.toml.md
       - Change log: repository/CHANGELOG.md
       - Sources, sinks and transforms:

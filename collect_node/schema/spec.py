@@ -281,7 +281,7 @@ class Expectations(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     hold_deletes_percent: Annotated[
         Annotated[int, Meta(ge=1, le=100)] | None,
         about(
-            f"With a cursor, `on_delete` waits and warns if this share of at least {MIN_ROWS_TO_HOLD} rows would go. "
+            f"With a cursor, `on_delete` waits, as a gap, if this share of at least {MIN_ROWS_TO_HOLD} rows would go. "
             f"By default {HOLD_DELETES_PERCENT}.",
             90,
         ),

@@ -5,7 +5,7 @@ import json
 import time
 import tomllib
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -16,7 +16,7 @@ from collect_node.schema.tasks import Run
 from tests.combinations.paged_api import PagedApi, serve_paged_api
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
-from tests.support.waiting import HANG_TIMEOUT
+from tests.support.waiting import HANG_TIMEOUT, block_until
 
 pytestmark = pytest.mark.slow
 
@@ -36,13 +36,6 @@ def api() -> Iterator[PagedApi]:
     with serve_paged_api() as served:
         served.rows = [{"id": number, "version": 0} for number in range(45)]
         yield served
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + HANG_TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 class Job:
@@ -77,7 +70,7 @@ class Job:
         return query_sqlite(self.path, "SELECT count(*) FROM t")[0][0]
 
     def wait_for_alert(self, text: str) -> None:
-        wait_for(lambda: any(self.name in str(alert) and text in str(alert) for alert in self.client.list_alerts()))
+        block_until(lambda: any(self.name in str(alert) and text in str(alert) for alert in self.client.list_alerts()))
 
 
 @pytest.fixture
@@ -157,7 +150,7 @@ def test_a_gap_is_published_and_alerts_but_starts_no_other_task(job: Job, redis:
     table = {"plugin": "sql", "path": job.path.name, "table": "t"}
     report = {"name": f"{job.name}-report", "after": [job.name], "source": table}
     job.client.submit(report | {"sink": {"plugin": "jsonl", "path": job.name}})
-    wait_for(lambda: [run.state for run in job.client.list_runs(report["name"])] == ["succeeded"])
+    block_until(lambda: [run.state for run in job.client.list_runs(report["name"])] == ["succeeded"])
 
     add_entries(2, 3, 4)
     run = job.run_again()

@@ -1,0 +1,17 @@
+"""The page of doubts and gaps lists each one under its effect."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from collect_node._plugin.outcomes import DISMISSIBLE
+
+PAGE = Path(__file__).parents[2] / "docs" / "doubts.md"
+
+
+@pytest.mark.parametrize("effect", ["doubt", "gap"])
+def test_the_page_lists_each_name(effect: str) -> None:
+    section = PAGE.read_text().partition(f"## The {effect}s\n")[2].partition("\n## ")[0]
+    names = [name for name, notice in DISMISSIBLE.items() if notice.effect == effect]
+    assert sorted(re.findall(r"^\| `([a-z-]+)` \|", section, re.MULTILINE)) == sorted(names)
