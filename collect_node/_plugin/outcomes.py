@@ -125,7 +125,8 @@ class NoticeRules(msgspec.Struct, frozen=True):
 
     def _list_remedies(self, text: NoticeText) -> tuple[RemedyPart, ...]:
         dismissal = self.suggest_dismissal(text.notice.kind)
-        return (*text.remedy, ". To accept this, ", dismissal) if text.remedy else ("to accept this, ", dismissal)
+        acceptance = "accept this gap, " if text.notice.effect == "gap" else "accept this, "
+        return (*text.remedy, f". To {acceptance}", dismissal) if text.remedy else (f"to {acceptance}", dismissal)
 
 
 def _shorten_problem(problem: str) -> str:

@@ -15,6 +15,7 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node._plugin.faults import Fault
+from collect_node._plugin.outcomes import DOUBT, GAP
 from collect_node.schema.spec import MANUAL
 from collect_node.schema.tasks import (
     MAX_RECENT_RUNS,
@@ -844,8 +845,9 @@ class TaskReader:
             if live is not None and live.step.error:
                 entries.append(self._build_error(run.id, "", live.step.to_progress(live.token), live.step.key))
             elif run.error and not entries:
+                code = run.error_code if run.error_code in (DOUBT, GAP) else "failed"
                 entries.append(
-                    ErrorEntry(run=run.id, shard="", step="run", code="failed", reason=run.error, count=1,
+                    ErrorEntry(run=run.id, shard="", step="run", code=code, reason=run.error, count=1,
                                at=run.finished_at or format_timestamp(self.wall_ms), fault=run.fault)
                 )  # fmt: skip
         return [*entries, *self._group_dead_letters()]

@@ -75,7 +75,7 @@ MAX_REPEATED_PAGES = 20
 CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
-ASK_FOR_LESS = "ask for less at once, for example with window"
+ASK_FOR_LESS = "ask for less at once, for example with a filter, or by time with window and start"
 _ID_FIELDS = ("id", "_id", "Id", "ID", "uuid")
 _IDENTIFIER_SUFFIXES = ("id", "key", "name", "number", "code")
 

@@ -59,7 +59,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
             details.append(f"parameters: {params}")
 
         line = f"{self.method} {describe_url(self.url)}"
-        return f"{line} ({'; '.join(details)})" if details else line
+        return f"{line} ({', '.join(details)})" if details else line
 
     def _describe_params(self) -> str:
         """Name the parameters. Any value but a page number or an offset may be a credential or a masked cursor."""

@@ -48,4 +48,6 @@ def lacks_page(counts: Mapping[str, Any], total: int) -> bool:
     missing = count_missing_rows(counts, total)
     if missing >= counts.get("size", 1):
         return True
-    return not counts.get("has_room") and missing > min(MAX_HIDDEN_ROWS, MAX_HIDDEN_SHARE * counts["read"])
+    if counts.get("has_room") or counts.get("hidden"):  # uneven pages show that the API does hide rows
+        return False
+    return missing > min(MAX_HIDDEN_ROWS, MAX_HIDDEN_SHARE * counts["read"])

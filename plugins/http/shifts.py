@@ -6,7 +6,7 @@ Pages that are requested by number or offset move against each other:
     a delete       pulls the first rows of the next page into one that was read. The total falls, so the pages before
                    are requested again, back to a known row. A busy list thus costs requests, but never starts again.
     a new order    repeats some rows and hides others under the same total, as an update does in a list that is sorted
-                   by time. If rows are then lacking at the end, the pages are searched for them.
+                   by time. If rows are then lacking at the end, or there is no total, the pages are searched for them.
 
 A row is known by its id, if it has one. Equal rows without an id may be different things, so they are dropped only if
 the total explains them. Whatever cannot be mended is a doubt.
@@ -345,8 +345,10 @@ class PageJoiner:
     async def _settle_repeats(self, page: ApiPage, state: PageState) -> list[Any]:
         """At the last page, compare the rows with the total if some have come again. Returns further rows to take."""
         known = self._known
-        if not (self._trail.repeats or self._returned) or not self._totals or page.is_nested:
+        if not (self._trail.repeats or self._returned) or page.is_nested:
             return self._held
+        if not self._totals:
+            return await self._settle_without_total(page)
         total = min(self._totals)
 
         if not (known.id_field and known.is_complete):
@@ -365,6 +367,23 @@ class PageJoiner:
             self._raise_doubt(
                 f"the pages overlap: they have only {self._taken + len(missed):,} different rows, but the API reports "
                 f"{total:,}"
+            )
+        return missed
+
+    async def _settle_without_total(self, page: ApiPage) -> list[Any]:
+        """Search for as many rows as have come again, because each may have taken the place of another one.
+
+        Pages that stay the same hide nothing. They merely overlap, as they do if a pinned row is on each of them.
+        """
+        known = self._known
+        if not (self._trail.repeats and known.id_field and known.is_complete):
+            return []
+        places = len(known.ids) + self._trail.repeats
+        missed, has_overlap = await self._search_pages(page, places)
+        if missed and has_overlap and len(known.ids) < places:
+            self._raise_doubt(
+                f"the pages overlap and change with each reading: they have {places:,} places, but only "
+                f"{len(known.ids):,} different rows were seen"
             )
         return missed
 

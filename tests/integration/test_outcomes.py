@@ -63,7 +63,7 @@ class Job:
 
     def accept(self, error: str | None) -> None:
         """Add the line that the error has printed to the task."""
-        line = str(error).rpartition("accept this, set ")[2]
+        line = str(error).rpartition(", set ")[2]
         self.client.replace_task(self.name, self.spec | tomllib.loads(line))
 
     def count_rows(self) -> int:

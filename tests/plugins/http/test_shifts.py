@@ -117,6 +117,42 @@ async def test_equal_rows_without_an_id_stay(api, paging):
     assert await read_numbers(api, paging, "value") == [row["value"] for row in served.rows]
 
 
+@pytest.mark.parametrize("change", ["none", "pinned", "insert", "update", "shuffle"])
+async def test_repeats_without_a_total_hide_no_row(api, change):
+    rows = make_rows(range(50))
+    chance = random.Random(1)
+    requests = []
+
+    async def answer(request):
+        page = int(request.query["page"])
+        requests.append(page)
+        if change == "shuffle":
+            chance.shuffle(rows)
+        elif change in ("insert", "update") and len(requests) == 2:
+            rows.insert(0, rows.pop() if change == "update" else {"id": 50, "name": "new"})
+        items = rows[(page - 1) * SIZE : page * SIZE]
+        return web.json_response({"items": [rows[0], *items] if change == "pinned" and page > 1 and items else items})
+
+    api.handler = answer
+    if change == "shuffle":
+        with pytest.raises(Doubt, match="change with each reading"):
+            await read_numbers(api, "page")
+    else:
+        assert sorted(await read_numbers(api, "page")) == list(range(len(rows)))
+        assert len(requests) <= {"none": 6, "pinned": 12}.get(change, 8)
+
+
+async def test_a_total_may_count_rows_that_are_hidden_on_every_page(api):
+    rows = make_rows(range(100))
+
+    async def answer(request):
+        start = (int(request.query["page"]) - 1) * 25
+        return web.json_response({"total": 100, "items": [row for row in rows[start : start + 25] if row["id"] % 10]})
+
+    api.handler = answer
+    assert len(await read_numbers(api, "page")) == 90
+
+
 async def test_different_rows_that_share_an_id_stay(api):
     rows = make_rows(range(35))
     rows[27]["id"] = 3

@@ -128,7 +128,7 @@ async def test_an_error_shows_the_request_without_its_values(api: FakeApi, optio
     url = api.build_url("/ada%2Fapp")
     with pytest.raises(Permanent) as caught:
         await api.collect_ids(url=f"{url}?pin=1234&dG9rZW4=", records="rows", **options)
-    assert str(caught.value) == f"GET {url} (page 3; parameters: {shown}): 409 Conflict"
+    assert str(caught.value) == f"GET {url} (page 3, parameters: {shown}): 409 Conflict"
 
 
 async def test_an_error_masks_a_single_cookie(api: FakeApi) -> None:
