@@ -3,8 +3,8 @@
 PYTHON ?= python3
 VENV := .venv
 DEMO := .venv-demo
-NEWEST := .venv-newest
-NEWEST_VERSION := 3.14
+OLDEST := .venv-oldest
+OLDEST_VERSION := 3.11
 SERVERS := .venv-servers
 POSTGRESQL18 := .venv-postgresql18
 MYSQL9 := .venv-mysql9
@@ -23,7 +23,7 @@ WORKERS ?= 4
 FORK ?= yes
 PARTS := combinations docs integration node plugins scenarios
 # What depends most on the version of Python: asyncio, processes, annotations and the command line.
-NEWEST_PARTS := integration node/api/test_signature.py node/commands/cli node/client node/execution test_event_loops.py
+OLDEST_PARTS := integration node/api/test_signature.py node/commands/cli node/client node/execution test_event_loops.py
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
 FUZZ_ROUNDS ?= 1
@@ -32,16 +32,16 @@ FUZZ_UPDATES ?= 1000000
 # Hundreds of processes start here: the code is compiled once, also where the environment says otherwise.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
+.PHONY: help demo demo-sites test test-oldest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
-.PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts prepare-newest
+.PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts prepare-oldest
 .PHONY: old-data
 
 help:
 	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests, which need no server and no root"
-	@echo "make test-newest  run a part of the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"
+	@echo "make test-oldest  run a part of the quick tests with Python $(OLDEST_VERSION) from conda-forge (needs micromamba)"
 	@echo "make test-core  run the core of the slow tests, as CI does after the quick ones"
 	@echo "make test-all  run all tests; those that lack a server, root or data are skipped with the reason"
 	@echo "               PART=plugins runs one of these parts: $(PARTS) rest"
@@ -73,9 +73,9 @@ $(DEMO)/ready: pyproject.toml requirements.lock
 	$(DEMO)/bin/python $(INSTALL) --no-deps --editable .
 	@touch $@
 
-$(NEWEST)/python/bin/python:
-	@command -v micromamba >/dev/null || { echo "make test-newest needs micromamba: https://mamba.readthedocs.io"; exit 1; }
-	micromamba create --yes --quiet --prefix ./$(NEWEST)/python --channel conda-forge python=$(NEWEST_VERSION)
+$(OLDEST)/python/bin/python:
+	@command -v micromamba >/dev/null || { echo "make test-oldest needs micromamba: https://mamba.readthedocs.io"; exit 1; }
+	micromamba create --yes --quiet --prefix ./$(OLDEST)/python --channel conda-forge python=$(OLDEST_VERSION)
 
 $(SERVERS)/bin/weed:
 	@command -v micromamba >/dev/null || { echo "make servers needs micromamba: https://mamba.readthedocs.io"; exit 1; }
@@ -100,13 +100,14 @@ servers: $(SERVERS)/bin/weed $(POSTGRESQL18)/bin/postgres $(MYSQL9)/bin/mysqld $
 servers: .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .venv-openapi/ready .kafka-server/ready
 
 .kafka-server/ready: tests/plugins/kafka/pom.xml
-	@command -v mvn >/dev/null || { echo "make servers needs Java 17 and Maven for Kafka: apt-get install maven"; exit 1; }
+	@command -v mvn >/dev/null || { echo "make servers needs Java and Maven for Kafka: apt-get install maven"; exit 1; }
 	rm -rf $(@D)
 	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory=$(abspath $(@D))/libs
 	@touch $@
 
+# openapi-typescript needs TypeScript 5.
 .node-servers/ready: Makefile
-	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@8.8.1 azurite@3.35.0 axe-core@4.10.3 \
+	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@9.17.0 azurite@3.38.0 axe-core@4.14.2 \
 		openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3
 	@touch $@
 
@@ -140,11 +141,11 @@ test: $(VENV)/compiled
 	@echo "Tests that need a server or root, and the long ones, were left out. To run them too: make test-all"
 
 # For .ci/run: this uses one core, so it runs beside other tests.
-prepare-newest: $(NEWEST)/python/bin/python
-	$(MAKE) $(NEWEST)/venv/compiled PYTHON=$< VENV=$(NEWEST)/venv COMPILED_PATHS="$(addprefix tests/,$(NEWEST_PARTS))"
+prepare-oldest: $(OLDEST)/python/bin/python
+	$(MAKE) $(OLDEST)/venv/compiled PYTHON=$< VENV=$(OLDEST)/venv COMPILED_PATHS="$(addprefix tests/,$(OLDEST_PARTS))"
 
-test-newest: $(NEWEST)/python/bin/python
-	$(MAKE) test PYTHON=$< VENV=$(NEWEST)/venv PART="$(or $(PART),$(NEWEST_PARTS))"
+test-oldest: $(OLDEST)/python/bin/python
+	$(MAKE) test PYTHON=$< VENV=$(OLDEST)/venv PART="$(or $(PART),$(OLDEST_PARTS))"
 
 test-core: $(VENV)/compiled
 	$(SUITE) $(call WATCHDOG,$(SLOW_HANG_SECONDS)) -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)
@@ -243,7 +244,7 @@ connectors: $(VENV)/ready .venv-clickhouse/ready
 .venv-airflow/ready: TOOL = apache-airflow~=3.1
 .venv-dagster/ready: TOOL = dagster
 .venv-clickhouse/ready: TOOL = chdb-core~=26.11
-.venv-django/ready: TOOL = django~=5.2 djangorestframework~=3.16 strawberry-graphql~=0.350.0 strawberry-graphql-django~=0.99.0
+.venv-django/ready: TOOL = 'django<7' djangorestframework~=3.18 strawberry-graphql~=0.352.1 strawberry-graphql-django~=0.100.1
 # Not in $(VENV): pyarrow imports pandas if it is there, which slows each process and hides a missing dependency.
 .venv-frames/ready: TOOL = pandas~=3.0 polars~=2.0 ipykernel~=7.0
 .venv-openapi/ready: TOOL = openapi-python-client~=0.29.1

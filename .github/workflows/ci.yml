@@ -25,11 +25,12 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {target: check, python: "3.11"}
-          - {target: check-platforms, python: "3.11"}
+          - {target: check, python: "3.14"}
+          - {target: check-platforms, python: "3.14"}
           - {target: test, python: "3.11"}
           - {target: test, python: "3.14"}
-          - {target: demo, python: "3.14"}
+          - {target: test, python: "3.15"}
+          - {target: demo, python: "3.15"}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -55,7 +56,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install .
       - run: python -P tests/platforms/commands.py
 
