@@ -243,7 +243,8 @@ class SeenKeys:
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            is_shared = await is_collection_shared(self._collection, run.task)
+            # If all runs record their keys, the other documents are somebody else's.
+            is_shared = await self.is_always_tracked() or await is_collection_shared(self._collection, run.task)
             remedy = "" if is_shared else f"empty the collection and {context.refresh}"
             context.report(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
 

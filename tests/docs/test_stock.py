@@ -26,6 +26,7 @@ BLOCKS = {
     ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
     ("daily-loads.md", "toml daily"): 1,  # test_daily_loads.py
     ("developing.md", "python"): 3,  # test_service.py
+    ("doubts.md", "toml part"): 1,  # test_doubts.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
     ("http.md", "toml part"): 8,  # test_tasks.py

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.batches import archive_everything, finish
+from tests.integration.batches import archive_everything, encode_lines, finish
 from tests.support.command_line import Capture
-from tests.support.paged_api_tenant import PAGES, TOKEN, make_task, open_tenant
+from tests.support.paged_api_tenant import LIMITED, PAGES, TOKEN, make_task, open_tenant
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 
@@ -19,14 +19,14 @@ async def test_rejected_rows_and_warnings_are_counted_by_cause(
         for part in range(4):  # each submit has a slot of its own
             await tenant.run_batch("one", [{"url": f"bad/{part}{n}"} for n in range(5)])
         missing = 20 * 4 - len(tenant.database.read_table("items"))
-        _, status = await tenant.run_batch("one", [{"url": f"plain?page=1&shop={n}"} for n in range(30)])
+        _, status = await tenant.run_batch("one", [{"url": f"{LIMITED}&shop={n}"} for n in range(30)])
 
         assert status.tasks == {"partial": 20, "succeeded": 30}
         assert [(each.rows, each.tasks) for each in status.rejections] == [(40, 20), (20, 20)]
         assert sum(each.rows for each in status.rejections) == missing
         (warning,) = status.warnings
         assert warning.tasks == 30
-        assert "rows may be missing" in warning.summary
+        assert "the API has more than" in warning.summary
 
         for options, code in (([], 0), (["--wait"], 3)):
             shown = await tenant.run_command(capsys, "task", "batch", "one", *options, code=code)
@@ -40,8 +40,8 @@ async def test_causes_outlast_the_archive_and_follow_the_dead_letters(
 ) -> None:
     async with open_tenant(tmp_path, postgresql) as tenant:
         client = tenant.client
-        await tenant.run_batch("one", [{"url": "plain?page=1"}])
-        _, status = await tenant.run_batch("one", [{"url": "bad/1?incomplete=1"}])
+        await tenant.run_batch("one", [{"url": LIMITED}])
+        _, status = await tenant.run_batch("one", [{"url": "bad/1?unlabelled=1"}])
         assert len(status.warnings) == 2
         archive_everything(tenant.apps[0])
         archived = await client.get_batch("one")
@@ -82,11 +82,12 @@ async def test_a_task_for_each_page_gets_a_remedy_that_works(tmp_path: Path, pos
         assert sorted(row["id"] for row in tenant.database.read_table("items")) == sorted(list(range(10, 50)) * 2)
 
         sources = [{"url": f"linked?page={n + 1}"} for n in range(PAGES)]
-        (warning,), status = await tenant.run_batch("overlapping", sources)
-        assert 'next = ""' in warning
-        assert status.records == 40 + 30 + 20 + 10
+        answer = await tenant.client.submit_bulk(encode_lines(*map(make_task, sources)), batch="overlapping")
+        assert (answer.accepted, len(answer.rejected)) == (0, PAGES)
+        assert 'next = ""' in repr(answer.rejected[0])
 
         files = [tmp_path / f"page{n}.json" for n in range(PAGES)]
         for file, source in zip(files, sources, strict=True):
             file.write_text(json.dumps(make_task(source)))
-        assert (await tenant.run_command(capsys, "submit", *map(str, files))).count(warning) == 1
+        assert 'next = ""' in await tenant.run_command(capsys, "submit", *map(str, files), code=1)
+        assert len(tenant.database.read_table("items")) == 80

@@ -69,12 +69,10 @@ class FakeOidcProvider:
             "nonce": query["nonce"],
         }
         times = {"iat": int(time.time()), "exp": int(time.time()) + 300}
-        return web.json_response(
-            {
-                "id_token": jwt.encode(claims | times | self.claims, *self.signing, {"kid": "1"}),
-                "access_token": "pass",
-            }
-        )
+        secret, algorithm = self.signing
+        key = secret and jwt.Key.load(secret, algorithm)
+        token = jwt.encode(claims | times | self.claims, key, algorithm, {"kid": "1"})
+        return web.json_response({"id_token": token, "access_token": "pass"})
 
     async def describe_user(self, request: web.Request) -> web.Response:
         assert request.headers["Authorization"] == "Bearer pass"

@@ -1,6 +1,7 @@
 """A tenant of a real mesh, with a connection to an API that has several pages."""
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,13 +23,21 @@ from tests.support.node_apps import start_mesh
 
 TOKEN = "canary-token"
 PAGES = 4
+LIMITED = "limited?limit=10"
+"""It gets the rows that it asks for, and a warning that the API has more."""
 
 
 async def answer_request(request: web.BaseRequest) -> web.Response:
     if request.path.startswith("/bad/"):
         good = {"id": 1, "price": "1", "email": "canary@example.org"}
         rows = [good, {**good, "id": -1}, {**good, "id": -2}, {**good, "price": TOKEN}]
-        return web.json_response({"items": rows, "incomplete_results": "incomplete" in request.query})
+        if "unlabelled" in request.query:  # the run warns that it has guessed the encoding
+            rows[0] = good | {"email": "Съешь же ещё этих мягких французских булок, да выпей чаю"}
+        body = json.dumps({"items": rows}, ensure_ascii=False).encode("windows-1251")
+        return web.Response(body=body, content_type="application/json")
+    if request.path == "/limited":
+        start = int(request.query.get("offset", 0))
+        return web.json_response([{"id": n + 1} for n in range(PAGES * 10)][start:][: int(request.query["limit"])])
 
     page = int(request.query.get("page", 1))
     rows = [{"id": page * 10 + n} for n in range(10) if page <= PAGES]

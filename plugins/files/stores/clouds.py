@@ -177,7 +177,9 @@ class Gcs(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         try:
             key = json.loads(self.service_account_key)
             claims |= {"iss": key["client_email"], "sub": key["client_email"]}
-            token = jwt.encode(claims, key["private_key"], "RS256", {"kid": key["private_key_id"]})
+            token = jwt.encode(
+                claims, jwt.Key.load(key["private_key"], "RS256"), headers={"kid": key["private_key_id"]}
+            )
         except (ValueError, KeyError, TypeError, jwt.PyJWTError):
             raise Permanent("gcs.service_account_key is not the JSON key of a service account", code="access") from None
         return {"token": token, "expires_at": now + TOKEN_LIFETIME}

@@ -569,7 +569,9 @@ class RowTransfer:
         missed = await self._count_live_rows(name, on_delete) - keys
         if missed > 0:
             context = self._schemas.context
-            remedy = "" if await self._ownership.is_table_shared(name) else str(context.refresh)
+            # If all runs record their keys, the other rows are somebody else's.
+            has_all_keys = self._ownership.has_claim(name, TableClaim.ALWAYS_TRACKS)
+            remedy = "" if has_all_keys or await self._ownership.is_table_shared(name) else str(context.refresh)
             context.report(explain_missed_deletes(f"table {name!r}", missed, remedy))
 
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:

@@ -122,7 +122,7 @@ def refuse_page_tasks(specs: Specs) -> None:
 
     detector = PageTaskDetector()
     for source in sources:
-        detector.add_source(source)
+        detector.add_source({"plugin": "http"} | source)  # a source with a connection need not name its plugin
     if detector.problem:
         raise CommandError(f"{detector.problem}, so nothing was submitted; {ONE_PAGE_REMEDY}")
 

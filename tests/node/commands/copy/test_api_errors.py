@@ -212,4 +212,6 @@ def test_a_message_replaces_only_rows_of_its_own_shape(
     assert call("rows", "--write-mode", "replace") == 1
     assert set(Path().glob("*rows*")) <= entries | {Path(f".rows-{sink}{WORK_SUFFIX}")}
     assert call("rows", "--write-mode", "replace", "--set", "expect.records=1") == 0
-    assert (call("message"), call("message", "--write-mode", "replace")) == (0, 0)
+    # Even a first run stops at a code with a message. Unknown names cannot be told from the answer of a small API.
+    expected = 1 if "code" in message else 0
+    assert (call("message"), call("message", "--write-mode", "replace")) == (expected, expected)
