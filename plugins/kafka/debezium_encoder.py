@@ -133,7 +133,8 @@ class _Layout:
     def _describe_struct(self, columns: Sequence[str], suffix: str, *, optional: bool) -> dict[str, Any]:
         fields = []
         for name in columns:
-            schema = self.spellings[name].schema | {"optional": name not in self.table.required, "field": name}
+            is_optional = name not in self.table.required
+            schema: dict[str, Any] = self.spellings[name].schema | {"optional": is_optional, "field": name}
             if name in self.table.origin.serial and name in self.table.required and schema["type"].startswith("int"):
                 schema["default"] = 0
             fields.append({part: schema[part] for part in _SCHEMA_ORDER if part in schema})

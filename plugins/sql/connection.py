@@ -4,7 +4,7 @@ import contextlib
 import functools
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec.structs import force_setattr, replace
 
@@ -239,7 +239,7 @@ def _get_pool(context: PluginContext, settings: ConnectionSettings, label: str) 
     assert context.shared is not None
     is_writer = bool(settings.target)
     common = replace(settings, target="", inspected_target="", excludes_child_rows=False)
-    key = (ConnectionPool, context.network, common, is_writer)
+    key: tuple[Any, ...] = (ConnectionPool, context.network, common, is_writer)
     if key not in context.shared:
         connect = functools.partial(_open_connection, settings, context.network)
         is_source = not (settings.target or settings.inspected_target)

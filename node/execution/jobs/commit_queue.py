@@ -58,7 +58,7 @@ class GroupSink:
         self.sink_class = sink_class
         self._shared: dict[Hashable, Any] = {} if context.shared is None else context.shared
         options = msgspec.json.encode(context.options)
-        self._key = (sink_class, context.network, context.roots, context.scope.column, options)
+        self._key: tuple[Any, ...] = (sink_class, context.network, context.roots, context.scope.column, options)
         self._readers: Counter[Hashable] = self._shared.setdefault(GroupSink, Counter())
 
     @property

@@ -14,6 +14,7 @@ import re
 import ssl
 import sys
 from datetime import UTC, datetime
+from typing import Any
 
 import aiohttp
 import msgspec
@@ -60,7 +61,8 @@ class DeliveryError(Exception):
 class AlertSender:
     def __init__(self, secrets: Secrets, rules: NetworkRules) -> None:
         self._secrets = secrets
-        self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE_NETWORKS]})
+        arguments: dict[str, Any] = rules.arguments | {"allow": [*rules.allow, *PRIVATE_NETWORKS]}
+        self._rules = NetworkRules(**arguments)
 
     async def deliver_message(self, receiver: Receiver, message: AlertMessage) -> str:
         """Send the message, and return the beginning of the receiver's answer without secrets.

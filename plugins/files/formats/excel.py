@@ -523,7 +523,8 @@ class ExcelSource(SequenceSource[ExcelOptions]):
     def _select_sheet(self, stream: str) -> None:
         given = self.context.options
         if stream and self.has_streams(given):
-            self.options = _StreamOptions(**asdict(given) | {"sheet": stream, "stream": stream})
+            options: dict[str, Any] = asdict(given) | {"sheet": stream, "stream": stream}
+            self.options = _StreamOptions(**options)
         else:
             self.options = given
 

@@ -10,7 +10,7 @@ import itertools
 import json
 import re
 from collections.abc import Iterator, Sequence
-from typing import IO, Annotated, Any
+from typing import IO, Annotated, Any, cast
 
 import msgspec
 
@@ -158,7 +158,6 @@ class JsonScanner:
         if end <= self._index:
             return []
         text = f"[{self._text[self._index : end]}]"
-        objects: list[Any]
         try:
             if self._decode is _decode_exactly:
                 objects = from_json(text)
@@ -169,7 +168,7 @@ class JsonScanner:
             self._flat = False  # it would fail again, and take long each time
             return []
         self._index = end + 1
-        return objects
+        return cast("list[Any]", objects)
 
     def _decode_elements_singly(self, limit: int) -> list[Any]:
         values: list[Any] = []

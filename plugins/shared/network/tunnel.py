@@ -91,10 +91,11 @@ class SshSession:
                 await asyncio.to_thread(parse_private_key, ssh.private_key, ssh.passphrase) if ssh.private_key else None
             )
             address = self._address or await resolve_host(self._rules, ssh.host, ssh.port)
+            options: dict[str, Any] = ISOLATED_OPTIONS | {"client_keys": key and [key]}
             return await asyncssh.connect(
                 address,
                 ssh.port,
-                **ISOLATED_OPTIONS | {"client_keys": key and [key]},
+                **options,
                 username=ssh.user,
                 password=ssh.password,
                 known_hosts=(host_keys, [], []),

@@ -63,7 +63,7 @@ async def fetch_affected_tasks(client: AsyncClient) -> list[Diagnosis]:
     tasks = {task.id: task async for task in client.iter_tasks(name="*")}
     tasks |= {task.id: task async for task in client.iter_tasks(state=["scheduled"])}
 
-    diagnoses = []
+    diagnoses: list[Diagnosis] = []
     for task in tasks.values():
         # Only a single task comes with its streams.
         whole = await client.get_task(task.id) if task.mode == "incremental" and task.run else task
