@@ -158,9 +158,9 @@ async def test_a_mirror_without_transactions_is_reported(client: AsyncClient, ma
 
 @pytest.mark.parametrize(
     ("paging", "fault", "expected"),
-    [("offset", "", ""), ("offset", "delete", "total fell"), ("cursor", "", ""), ("cursor", "stop", "ended after 6")],
+    [("offset", "", ""), ("offset", "delete", ""), ("cursor", "", ""), ("cursor", "stop", "ended after 6")],
 )
-async def test_records_that_the_total_of_an_api_misses_are_reported(
+async def test_records_that_the_total_of_an_api_misses_are_read_or_stop_the_run(
     client: AsyncClient, paging: str, fault: str, expected: str
 ) -> None:
     items = [{"id": number} for number in range(10)]
@@ -177,8 +177,11 @@ async def test_records_that_the_total_of_an_api_misses_are_reported(
         source = {"plugin": "http", "url": api.build_url(), "records": "items", "params": {"at": f"{{{paging}:0}}"}}
         source |= {"next": "next"} if paging == "cursor" else {}
         task = await run_task(client, source=source, sink={"plugin": "jsonl", "path": uuid.uuid4().hex})
-    assert task.state == "succeeded"
-    assert [expected in warning for warning in task.warnings] == ([True] if expected else [])
+    assert task.run is not None
+    if expected:
+        assert (task.state, expected in str(task.run.error)) == ("failed", True)
+    else:
+        assert (task.state, task.warnings, task.run.records.written) == ("succeeded", [], 10)
 
 
 @pytest.mark.parametrize("moves", [False, True])

@@ -143,10 +143,10 @@ async def test_the_remedy_stores_an_error_message(trial: Trial, plugin: str) -> 
     assert (run.state, trial.select("code")) == ("succeeded", [401])
 
 
-@pytest.mark.parametrize(("status", "warns"), [("REQUEST_DENIED", True), ("ZERO_RESULTS", False), ("OK", False)])
-async def test_an_error_beside_an_empty_list_is_reported(trial: Trial, status: str, warns: bool) -> None:
+@pytest.mark.parametrize(("status", "fails"), [("REQUEST_DENIED", True), ("ZERO_RESULTS", False), ("OK", False)])
+async def test_an_error_beside_an_empty_list_fails_the_run(trial: Trial, status: str, fails: bool) -> None:
     run = await trial.store({"results": [], "status": status}, {"mode": "append"})
-    assert (status in str(run.warnings)) == warns
+    assert (run.state == "failed", status in str(run.error), run.warnings) == (fails, fails, [])
 
 
 # ---- rows and envelopes

@@ -165,7 +165,7 @@ def _repair_early_dates(data: bytes, name: str, rows: list[list[Any]]) -> None:
 
 def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tuple[str, Any]]:
     """Yield the messages for the sheets with this name or pattern. Empty sheets match no pattern."""
-    from python_calamine import CalamineWorkbook, SheetTypeEnum
+    from python_calamine import CalamineWorkbook, MergedCellsNotSupported, SheetTypeEnum
 
     if data.startswith(b"PK"):  # a zip file: .xlsx, .xlsb or .ods
         data = _rewrite_package(data, _repair_part)
@@ -183,7 +183,10 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
         if sheet.start is not None or name == wanted:  # `start` is None for an empty sheet
             yield "sheet", name
         if with_rows and sheet.start is not None:
-            merges = sheet.merged_cell_ranges or ()  # None for .ods and .xlsb
+            try:
+                merges = sheet.merged_cell_ranges
+            except MergedCellsNotSupported:  # .ods
+                merges = []
             yield "merges", [(*start, *end) for start, end in merges if start[0] < MERGED_ROWS]
             rows = sheet.to_python(skip_empty_area=False)
             if may_be_negative and dt.time in map(type, itertools.chain.from_iterable(rows)):

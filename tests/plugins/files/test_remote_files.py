@@ -262,7 +262,7 @@ async def test_only_a_file_that_has_changed_is_read_again(site: FakeApi, headers
         source = CsvSource()
         options = CsvSource.Options(path=site.build_url("/rows.csv"))
         await source.initialize(make_context(options, http=site.pool.get_session))
-        plans = await source.plan(make_request(mode="incremental", source_state=notes))
+        plans = await source.plan(make_request(mode="incremental", source_state=notes, all_sinks_upsert=True))
         await source.shutdown()
         notes |= source.source_state
         return len(plans)

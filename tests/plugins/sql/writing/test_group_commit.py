@@ -78,9 +78,15 @@ async def test_tasks_that_arrive_together_share_a_transaction(worker: Worker) ->
 async def test_a_run_is_stored_once_however_often_it_is_executed(worker: Worker) -> None:
     """Three executors start at once, one of them on the usual path. A fourth one comes after a lost report."""
 
+    async def run_with_retry(task: str, page: list[dict[str, int]], attempt: int):
+        """The server may end one of the racing transactions as a deadlock. The steward then retries that job."""
+        report = await worker.run(task, page, attempt=attempt)
+        is_deadlock = report.state == "failed" and report.retryable and "waited for each other" in report.error
+        return await worker.run(task, page, attempt=attempt + 1) if is_deadlock else report
+
     async def execute(number: int) -> None:
         task, page = f"t{number}", [{"id": number}]
-        reports = await asyncio.gather(*(worker.run(task, page, attempt=attempt) for attempt in (1, 1, 1 + number % 2)))
+        reports = await asyncio.gather(*(run_with_retry(task, page, attempt) for attempt in (1, 1, 1 + number % 2)))
         assert [*map(count_stored, [*reports, await worker.run(task, page)])] == [1] * 4
 
     await asyncio.gather(*map(execute, range(1, 7)))
