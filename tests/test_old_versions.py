@@ -14,6 +14,7 @@ PACKAGES = ("collect_node", "gossip", "node", "plugins", "sharding", "state", "t
 CONVERTERS = {
     "collect_node/_plugin/old_texts.py",
     "node/features/backup/objects.py",
+    "node/commands/cli/cluster/earlier_warnings.py",
     "node/commands/copy/old_state.py",
     "node/execution/pipeline/task_identity.py",
     "node/commands/migrate/old_records.py",

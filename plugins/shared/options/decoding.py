@@ -327,7 +327,7 @@ def _report_refused_option(location: str, data: Mapping[str, Any], error: msgspe
 def _report_unknown_option(location: str, key: Any, value: Any, known: Iterable[str]) -> OptionProblem:
     names = sorted(known)
     near = find_nearest_name(str(key), names)
-    removal = "move that line above the first table of the task" if key == "expect" else f"remove {key}"
+    removal = "move it above the first table of the task" if key == "expect" else f"remove {key}"
     return OptionProblem(
         pointer=_extend_pointer(location, key),
         message="is not an option of this plugin",

@@ -6,7 +6,6 @@ import csv
 import json
 import random
 import re
-import shlex
 import sqlite3
 import subprocess
 import tomllib
@@ -205,15 +204,11 @@ def test_an_upsert_of_the_failed_lines_deletes_no_others(sites: Sites, on_delete
 
 
 @pytest.mark.parametrize("sink", [pytest.param("out.parquet", marks=pytest.mark.core), "out.db"], ids=["one", "scopes"])
-def test_a_list_of_page_numbers_gets_a_warning_whose_remedy_works(sites: Sites, sink: str) -> None:
+@pytest.mark.parametrize("pages", ["123", "13"])
+def test_a_list_of_page_numbers_reads_each_page_once(sites: Sites, sink: str, pages: str) -> None:
     table = ("--sink-table", "t") if sink == "out.db" else ()
-    arguments = (f"{sites.urls[0]}/paged/p?page={{target.id}}", sink, *table, *LIST)
-    write_list("123")
-    (warning,) = read_result(*arguments).warnings
-    assert "same request except for 'page'" in warning
-
-    remedy = shlex.split(warning[warning.index("--set") :])
-    assert read_result(*arguments, *remedy, "--write-mode", "replace").warnings == []
+    write_list(pages)
+    assert read_result(f"{sites.urls[0]}/paged/p?page={{target.id}}", sink, *table, *LIST).warnings == []
     assert read_names(sink) == ["p1", "p2", "p3"]
 
 

@@ -143,7 +143,7 @@ def test_a_row_stays_if_the_user_asks_or_is_told(
     assert shop.run_task(step, sink) == ""
     before = shop.query("SELECT * FROM t", "copy.db")
     shop.set_rows({2: 0, 3: 0})
-    warnings = shop.run_task(step, sink, code="gap" if "unknown" in warning else "")
+    warnings = shop.run_task(step, sink, code="gap" if warning else "")
     assert warning in warnings if warning else not warnings
     assert shop.query("SELECT * FROM t", "copy.db") == before
 
