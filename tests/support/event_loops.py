@@ -27,12 +27,12 @@ def patch_event_loops() -> None:
     shut_down_generators = loop_class.shutdown_asyncgens
 
     async def set_up_unless_closed(
-        loop: Any, factory: Any, connection: socket.socket, extra: Any, context: Any, server: Any, *rest: Any
+        loop: Any, factory: Any, connection: socket.socket, extra: Any, tls: Any, server: Any, *rest: Any, **named: Any
     ) -> None:
         if server is not None and not server.is_serving():
             connection.close()
         else:
-            await set_up_connection(loop, factory, connection, extra, context, server, *rest)
+            await set_up_connection(loop, factory, connection, extra, tls, server, *rest, **named)
 
     async def wait_for_connections(loop: Any) -> None:
         await shut_down_generators(loop)
