@@ -16,6 +16,7 @@ The known rows are in memory. A position has only a `Trail`, with which a run th
 
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -81,14 +82,14 @@ class _KnownRows:
 
     def hash_rows(self, rows: list[Any]) -> list[tuple[int, int]]:
         """Return the identity and the version of each row of a page. Without an id, both are the same."""
-        versions = [hash(_encode(row)) for row in rows]
+        versions = _hash_values(rows)
         if rows and self.id_field != "":
             field = find_id_field(rows)
             self.id_field = field if self.id_field in (None, field) else ""
         if not self.id_field:
             self.has_twins |= len(set(versions)) < len(versions)
             return list(zip(versions, versions, strict=True))
-        return list(zip([hash(_encode(row[self.id_field])) for row in rows], versions, strict=True))
+        return list(zip(_hash_values(map(itemgetter(self.id_field), rows)), versions, strict=True))
 
     def has_row(self, identity: int) -> bool:
         return identity in (self.ids if self.id_field else self.versions)
@@ -98,6 +99,19 @@ class _KnownRows:
         self.versions.add(version)
         if self.id_field:
             self.ids.add(identity)
+
+    def try_add_page(self, hashes: list[tuple[int, int]]) -> bool:
+        """Remember a whole page if all its rows have new ids, as is usual. Otherwise return False."""
+        ids = list(map(itemgetter(0), hashes))
+        if not (self.id_field and self.ids.isdisjoint(ids)):
+            return False
+        versions = list(map(itemgetter(1), hashes))
+        if not self.versions.isdisjoint(versions):  # their ids have been forgotten
+            return False
+        self.order += versions
+        self.versions.update(versions)
+        self.ids.update(ids)
+        return True
 
     def take_new_rows(self, rows: list[Any]) -> list[Any]:
         """Return the rows of a page that are not known yet, and remember them."""
@@ -229,6 +243,10 @@ class PageJoiner:
         """Return the rows of a page without those that an earlier page has had, and remember them."""
         known = self._known
         hashes = known.hash_rows(page.items)
+        if hashes and known.try_add_page(hashes):
+            self._rise = 0
+            return list(page.items)
+
         pushed = 0
         if self._rise and not known.id_field:
             most = len(known.order) if page.is_nested else self._rise  # the total counts the outer list
@@ -406,12 +424,16 @@ class PageJoiner:
                 if len(self._known.ids) >= total:
                     return missed, False
                 rows = (await self._reread(address)).items
-                versions += [hash(_encode(row)) for row in rows]
+                versions += _hash_values(rows)
                 missed += self._known.take_new_rows(rows)
             has_overlap = len(set(versions)) < len(versions)
             if len(missed) == count:
                 break
         return missed, has_overlap
+
+
+def _hash_values(values: Iterable[Any]) -> list[int]:
+    return list(map(hash, map(_encode, values)))
 
 
 def _select_address(state: PageState) -> PageState:
