@@ -248,6 +248,8 @@ class Batch(msgspec.Struct):
     ends where it starts."""
     is_only_version: bool = False
     """Internal. With `removes`: this run writes no row with one of these keys."""
+    hits_only_other_rows: bool = False
+    """Internal. With `removes`: no stored row with one of these keys passes the task's filter, so it is not its own."""
 
 
 def is_reload_record(batch: Batch) -> bool:

@@ -201,6 +201,8 @@ def report_unapplied_deletes(context: PluginContext, place: str) -> None:
 
 def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is_stored: bool) -> None:
     """Report a batch that `removes` rows from a shared table, and is skipped. `is_stored`: the table has such a row."""
+    if batch.hits_only_other_rows:
+        return
     if is_stored:
         report_unapplied_deletes(context, place)
     elif not batch.is_only_version:  # the run may still write a row with one of these keys

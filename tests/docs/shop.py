@@ -39,7 +39,15 @@ PAGES = {
         "text/html",
         '<li class="product"><h2><a href="/products/tea">Tea</a></h2><p class="price">9.50</li><table><tr><td>Tea',
     ),
-    "/products/tea": ("text/html", '<h1>Tea</h1><p class="price">9.50</p><p class="sku">T-1</p><p class="stock">3</p>'),
+    "/products/tea": (
+        "text/html",
+        (
+            '<h1>Tea</h1><p class="price">9.50</p><p class="sku">T-1</p><p class="stock">3</p>'
+            '<div class="gallery"><img src="/tea.png"></div><a class="manual" href="/tea.pdf">Manual</a>'
+        ),
+    ),
+    "/tea.png": ("image/png", "a picture"),
+    "/tea.pdf": ("application/pdf", "%PDF-1.4"),
     "/login": ("text/html", '<form method="post"><input name="user"><input type="password" name="password"></form>'),
     "/robots.txt": ("text/plain", ""),
     "/feed.xml": ("text/xml", '<rss version="2.0"><channel><item><guid>1</guid></item></channel></rss>'),

@@ -65,7 +65,8 @@ async def test_the_history_of_an_older_version_needs_a_confirmed_reload(job: Job
     forget = "UPDATE _collect_identities SET identity = json_remove(identity, '$.provenance')"
     run_sqlite(job.root / f"{job.name}.db", forget)
     shop.run("DELETE FROM t WHERE n = 1")
-    assert "may be a history" in (await job.run()).warnings[0]
+    held = await job.run()
+    assert (held.state, "may be a history" in str(held.error)) == ("partial", True)
     with pytest.raises(Unconfirmed):
         await job.run(reload=True)
     assert read_numbers(job) == [1, 2, 3]

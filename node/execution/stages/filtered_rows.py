@@ -24,7 +24,7 @@ from collect_node._plugin.data import list_batch_fields
 from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import KEY_COLLISION, UNAPPLIED_DELETES
 from collect_node.grouping import group_pairs
-from collect_node.plugin import Batch, Comparable, Record, Schema, SinkHistory, Stream
+from collect_node.plugin import Batch, Comparable, Permanent, Record, Schema, SinkHistory, Stream
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sink_check import read_sink_history
@@ -49,6 +49,7 @@ from node.execution.pipeline.versions import (
 )
 from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
+from plugins.catalog.traits import get_traits
 
 _CHANGED_KEY = "(a transform changes the key)"
 """The name under which `BoundNames` remembers that a transform changes the key of a stream."""
@@ -57,6 +58,8 @@ _REPEATED_KEY = "(several rows have the same {})"
 
 It has the fields of the key, so that choosing another key ends the stop.
 """
+_FILTER_KEYS = {"plugin", "stream", "where"}
+"""A transform `fields` with no other keys leaves the values of a row as they are."""
 _PLAIN_CLASSES = (int, str, UUID)
 """The classes of values that every sink returns exactly as they were written."""
 
@@ -145,7 +148,45 @@ class FilteredRows:
         if not gone:
             return result, None
         removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_unique)
+        if is_unique and await self._has_only_other_rows(batch, removal):
+            removal = replace(removal, hits_only_other_rows=True)
         return self._drop_earlier_versions(result, gone.keys() & stored), removal
+
+    async def _has_only_other_rows(self, batch: Batch, removal: Batch) -> bool:
+        """Check that no stored row with one of these keys passes the filter, so that this job has written none of them.
+
+        That is so if several jobs split one source by their filters. It can be told only if the transforms do nothing
+        but filter, so that a stored row has the fields and the values of the source.
+        """
+        info = self._info
+        only_filters = all(
+            get_traits(step).edits_fields and step.keys() <= _FILTER_KEYS for step in info.spec.transform
+        )
+        index, *others = self.indexes
+        if others or not (only_filters and info.get_sink_traits(index).has(Comparable)) or info.is_sink_remote(index):
+            return False
+        if not all(isinstance(record[name], _PLAIN_CLASSES) for record in removal.records for name in self._key):
+            return False
+
+        wanted = [[to_json_value(record[name]) for name in self._key] for record in removal.records]
+        try:
+            async with contextlib.aclosing(read_rows_by_key(self._plugins, index, batch.stream, wanted)) as batches:
+                async for rows in batches:
+                    if rows.records and not await self._drops_all_rows(batch, rows):
+                        return False
+        except Permanent:  # the table cannot be read, for example because it does not exist yet
+            return False
+        return True
+
+    async def _drops_all_rows(self, batch: Batch, rows: Batch) -> bool:
+        """Check whether the filter drops each of these stored rows. False if they lack a field of the source."""
+        if not set(list_batch_fields(batch)) <= set(list_batch_fields(rows)):
+            return False
+        given = replace(batch, records=rows.records, schema=rows.schema)
+        again = await self._transforms.run_steps(
+            lambda: self._transforms.apply_traced(given, DeadLetters("", secrets=set()))
+        )
+        return not (again.batch.records or again.rejected)
 
     def _track_shared_keys(self, batch: Batch, result: Batch, stored: set[RowKey], *, has_key: bool) -> None:
         """Remember the keys that are written, and whether several rows of the source were seen to share one."""

@@ -267,7 +267,7 @@ def test_a_good_result_outlasts_many_failures_and_an_empty_list(sites: Sites, si
     read_result(*arguments, code=3)  # the same lines have failed before
 
     write_list([])
-    assert read_result(*arguments).warnings == ["the list of targets is empty, so nothing was changed"]
+    assert read_result(*arguments).notes == ["the list of targets is empty, so nothing was changed"]
     assert count_rows() == 10
 
 

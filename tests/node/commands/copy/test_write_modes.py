@@ -71,7 +71,7 @@ def test_yes_does_not_turn_an_append_into_a_replacement() -> None:
     assert read_lines("lake/t/*.csv") == ["1,1", "2,2"]
 
 
-@pytest.mark.parametrize("options", [CURSOR, ("--set", "sink.on_delete=delete")])
+@pytest.mark.parametrize("options", [pytest.param(CURSOR, marks=pytest.mark.core), ("--set", "sink.on_delete=delete")])
 def test_upserts_with_two_filters_keep_the_rows_of_each_other(options: tuple[str, ...]) -> None:
     create_table("shop.db", 1, 2)
     for conditions in (("id = 1", "id = 2"), ("id = 2", "id = 1")):
@@ -83,7 +83,7 @@ def test_upserts_with_two_filters_keep_the_rows_of_each_other(options: tuple[str
 
 
 @pytest.mark.parametrize("sink", ["copy.db", "delta:t"])
-def test_an_edited_filter_warns_only_of_stored_rows_and_its_remedies_work(sink: str) -> None:
+def test_an_edited_filter_has_a_gap_only_for_stored_rows_and_its_remedies_work(sink: str) -> None:
     create_table("shop.db", 1, 3)
     arguments: tuple[str, ...] = ("shop.db", sink, "-t", "t", *CURSOR, "--where")
     read_result(*arguments, '"at" < 5')
@@ -93,7 +93,7 @@ def test_an_edited_filter_warns_only_of_stored_rows_and_its_remedies_work(sink: 
     run_sql("shop.db", "INSERT INTO t VALUES (2, 7)")
     assert read_result(*arguments).warnings == []
     run_sql("shop.db", "UPDATE t SET at = 8 WHERE id = 3")
-    assert "once with --full-refresh" in str(read_result(*arguments).warnings)
+    assert "once with --full-refresh" in str(read_result(*arguments, code=3).error)
     read_result(*arguments, "--full-refresh", "--yes")
     run_sql("shop.db", "UPDATE t SET at = 9 WHERE id = 1")
     assert read_result(*arguments).warnings == []
