@@ -214,6 +214,7 @@ async def test_http_takes_the_tls_files(pki: Path, sshd: SshTunnel) -> None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=pki / "ca.crt")
     context.load_cert_chain(pki / "server.crt", pki / "server.key")
     context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the default since Python 3.13, which our simple CA does not meet
     runner, port = web.ServerRunner(web.Server(respond)), reserve_ports(1)
     await runner.setup()
     try:
