@@ -201,7 +201,7 @@ def report_unapplied_deletes(context: PluginContext, place: str) -> None:
 
 def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is_stored: bool) -> None:
     """Report a batch that `removes` rows from a shared table, and is skipped. `is_stored`: the table has such a row."""
-    if batch.hits_only_other_rows:
+    if batch.hits_only_other_rows:  # they are meant to stay
         return
     if is_stored:
         report_unapplied_deletes(context, place)
@@ -220,8 +220,8 @@ def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) 
 def explain_missed_deletes(place: str, rows: int, replacement: str = "") -> NoticeText:
     """Return the notice of a sink whose first run with `on_delete` has left rows that its source does not have.
 
-    `replacement`: how to replace all rows. Leave it out if the table is known to have other writers. The rows may then
-    all be theirs, so the notice is a warning instead of a gap.
+    `replacement`: how to replace all rows. Leave it out if there is a sign of other writers. The rows may then all be
+    theirs, so the notice is a warning instead of a gap.
     """
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     problem = (

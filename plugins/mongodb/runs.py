@@ -244,8 +244,9 @@ class SeenKeys:
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
             # If all runs record their keys, the other documents are somebody else's.
-            is_shared = await self.is_always_tracked() or await is_collection_shared(self._collection, run.task)
-            remedy = "" if is_shared else f"empty the collection and {context.refresh}"
+            has_all_keys = await self.is_always_tracked()
+            may_be_foreign = has_all_keys or await is_collection_shared(self._collection, run.task)
+            remedy = "" if may_be_foreign else f"empty the collection and {context.refresh}"
             context.report(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:

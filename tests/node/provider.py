@@ -70,7 +70,7 @@ class FakeOidcProvider:
         }
         times = {"iat": int(time.time()), "exp": int(time.time()) + 300}
         secret, algorithm = self.signing
-        key = secret and jwt.Key.load(secret, algorithm)
+        key = None if secret is None else jwt.Key.load(secret, algorithm)
         token = jwt.encode(claims | times | self.claims, key, algorithm, {"kid": "1"})
         return web.json_response({"id_token": token, "access_token": "pass"})
 

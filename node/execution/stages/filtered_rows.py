@@ -155,19 +155,15 @@ class FilteredRows:
     async def _has_only_other_rows(self, batch: Batch, removal: Batch) -> bool:
         """Check that no stored row with one of these keys passes the filter, so that this job has written none of them.
 
-        That is so if several jobs split one source by their filters. It can be told only if the transforms do nothing
-        but filter, so that a stored row has the fields and the values of the source.
+        That is so if several jobs split one source by their filters. If it cannot be told, the answer is False, and a
+        shared table reports a gap.
         """
-        info = self._info
-        only_filters = all(
-            get_traits(step).edits_fields and step.keys() <= _FILTER_KEYS for step in info.spec.transform
-        )
-        index, *others = self.indexes
-        if others or not (only_filters and info.get_sink_traits(index).has(Comparable)) or info.is_sink_remote(index):
-            return False
-        if not all(isinstance(record[name], _PLAIN_CLASSES) for record in removal.records for name in self._key):
+        keys = (record[name] for record in removal.records for name in self._key)
+        has_plain_keys = all(isinstance(value, _PLAIN_CLASSES) for value in keys)
+        if not (has_plain_keys and self._can_filter_stored_rows()):
             return False
 
+        (index,) = self.indexes
         wanted = [[to_json_value(record[name]) for name in self._key] for record in removal.records]
         try:
             async with contextlib.aclosing(read_rows_by_key(self._plugins, index, batch.stream, wanted)) as batches:
@@ -177,6 +173,15 @@ class FilteredRows:
         except Permanent:  # the table cannot be read, for example because it does not exist yet
             return False
         return True
+
+    def _can_filter_stored_rows(self) -> bool:
+        """Check that there is one sink, that this node can read it, and that its rows have the values of the source."""
+        info = self._info
+        index, *others = self.indexes
+        is_readable = info.get_sink_traits(index).has(Comparable) and not info.is_sink_remote(index)
+        steps = info.spec.transform
+        only_filters = all(get_traits(step).edits_fields and step.keys() <= _FILTER_KEYS for step in steps)
+        return is_readable and only_filters and not others
 
     async def _drops_all_rows(self, batch: Batch, rows: Batch) -> bool:
         """Check whether the filter drops each of these stored rows. False if they lack a field of the source."""
