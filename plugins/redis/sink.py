@@ -8,6 +8,9 @@ no rollback: if a command fails while it runs, as on a key of another type, the 
 keys are checked first. If a write still fails, the position is set back, and its hash lists digests of the writes that
 have succeeded. The retry leaves these out.
 
+If an ACL forbids `TYPE`, only the first write to a key reveals its type. The position of that transaction is marked as
+unconfirmed until its replies have arrived. A writer that finds the mark stops, because the rows may be missing.
+
 Two small keys per task never expire: `_collect:TASK:identity:TARGET` identifies the task, and
 `_collect:TASK:published:TARGET` names its last run. They reveal a server that was flushed, restored or failed over. The
 records themselves are not checked, because consumers and expiry remove them.
@@ -125,6 +128,15 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
             checkpoint: Any = await redis.hgetall(self._checkpoint_key)
             self._head_key = self._build_state_key(context.task, "head")
             self._previous_key: Any = await redis.get(self._head_key) if self.context.scope else None
+        if checkpoint.get(b"unconfirmed"):
+            raise Permanent(
+                f"{self._connection.server}: a write was interrupted, and may have been refused. That cannot be told, "
+                "because the user may not run TYPE",
+                code="refused",
+                remedy=("allow TYPE. To copy all rows again, ", self.context.refresh),
+            )
+
+        self._written_keys: set[str] = set()
         self._records = int(checkpoint.get(b"records", 0))
         position, max_cursor = (msgspec.json.decode(checkpoint.get(name, b"null")) for name in (b"position", b"high"))
         return Checkpoint(position, self._records, max_cursor)
@@ -290,7 +302,8 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
 
         async with redis.pipeline() as pipeline:
             await pipeline.watch(self._checkpoint_key)
-            previous = await self._check_keys(pipeline, step.writes)
+            previous, unchecked_keys = await self._check_keys(pipeline, step.writes)
+            needs_confirmation = not unchecked_keys <= self._written_keys
             stored = previous.get(b"position", b"null")
             if stored != encode_position(expected).encode():
                 raise PositionMoved(msgspec.json.decode(stored))
@@ -304,6 +317,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
                 "records": total,
                 "high": encode_position(max_cursor),
                 "stored": b" ".join(digests),
+                "unconfirmed": b"1" if needs_confirmation else b"",
             }
             pipeline.hset(self._checkpoint_key, mapping=checkpoint)
             self._queue_expiry(pipeline)
@@ -320,10 +334,17 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
             succeeded = [write for carried, reply in outcomes if not isinstance(reply, Exception) for write in carried]
             await self._restore_checkpoint(redis, previous, succeeded, refusal)
             raise refusal
+
+        if needs_confirmation:
+            await redis.hset(self._checkpoint_key, "unconfirmed", "")
+            self._written_keys |= unchecked_keys
         self._records = total
 
-    async def _check_keys(self, pipeline: "Pipeline", writes: list[Any]) -> dict[bytes, bytes]:
-        """Check the types of the keys to write, and return the stored checkpoint. A hash replaces a key of any type.
+    async def _check_keys(self, pipeline: "Pipeline", writes: list[Any]) -> tuple[dict[bytes, bytes], set[str]]:
+        """Check the types of the keys to write. A hash replaces a key of any type.
+
+        Returns:
+            The stored checkpoint, and the keys whose type an ACL hides.
 
         Raises:
             Permanent: The key of a list or a stream has another type.
@@ -336,15 +357,17 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
             raise checkpoint
 
         wanted = "stream" if self.options.list is None else "list"
+        unchecked_keys = set()
         for key, kind in zip(keys, kinds, strict=True):
-            is_known = isinstance(kind, bytes)  # an ACL may forbid TYPE
-            if is_known and kind.decode() not in ("none", wanted):
+            if isinstance(kind, Exception):
+                unchecked_keys.add(key)
+            elif kind.decode() not in ("none", wanted):
                 raise Permanent(
                     f"{self._connection.server}: WRONGTYPE: the key {key!r} holds a {kind.decode()}, not a {wanted}; "
                     "delete or rename that key, or write to another one",
                     code="refused",
                 )
-        return dict(zip(checkpoint[::2], checkpoint[1::2], strict=True))
+        return dict(zip(checkpoint[::2], checkpoint[1::2], strict=True)), unchecked_keys
 
     async def _restore_checkpoint(
         self, redis: Client, previous: dict[bytes, bytes], succeeded: list[Any], refusal: Exception
@@ -364,6 +387,7 @@ class RedisSink(Sink[RedisSinkOptions], Verifiable, Erasable, RoutesChanges, Loo
             b"high": b"null",
             **previous,
             b"stored": b" ".join(digests),
+            b"unconfirmed": b"",
         }
         try:
             await redis.hset(self._checkpoint_key, mapping=checkpoint)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -10,6 +11,7 @@ from typing import Any
 
 import pytest
 from redis import Redis, RedisCluster
+from redis.asyncio.client import Pipeline
 
 from collect_node import AsyncClient
 from collect_node.plugin import (
@@ -364,6 +366,52 @@ async def test_a_retry_does_not_repeat_the_rows_that_got_through(
     await commit_batches(server.url, batches[:3], **target)  # a retry may cut its commits elsewhere
     await commit_batches(server.url, batches, **target)
     assert [read_rows(server.client, kind, f"shop:{name}") for name in "abc"] == [ROWS * 3, ROWS, ROWS]
+
+
+class Crash(BaseException):
+    pass
+
+
+def crash_after_transaction(monkeypatch, number):
+    """Let the server run this transaction, but end the writer before it sees the replies."""
+    execute = Pipeline.execute
+    numbers = itertools.count(1)
+
+    async def execute_and_crash(pipeline, **options):
+        replies = await execute(pipeline, **options)
+        if next(numbers) == number:
+            raise Crash
+        return replies
+
+    monkeypatch.setattr(Pipeline, "execute", execute_and_crash)
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("kind", ["list", "stream"])
+async def test_a_crash_does_not_hide_a_key_of_another_type(server, kind, monkeypatch):
+    refuse_writes(server, "unseen type")
+    crash_after_transaction(monkeypatch, 1)
+    batches = [Batch("", ROWS, None, 1)]
+    with pytest.raises(Crash):
+        await commit_batches(server.url, batches, **{kind: "orders"})
+
+    accept_writes(server)
+    with pytest.raises(Permanent, match=r"may not run TYPE; allow TYPE"):
+        await commit_batches(server.url, batches, **{kind: "orders"})
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(("rules", "transaction"), [((), 1), (("-type",), 2)])
+async def test_a_crash_stops_nothing_once_the_type_is_known(server, rules, transaction, monkeypatch):
+    server.restrict(*rules)
+    crash_after_transaction(monkeypatch, transaction)
+    batches = [Batch("", ROWS, end - 1 or None, end) for end in (1, 2, 3)]
+    monkeypatch.setattr("plugins.redis.sink.MAX_MERGED_RECORDS", 1)
+    with pytest.raises(Crash):
+        await commit_batches(server.url, batches, list="orders")
+
+    await commit_batches(server.url, batches, list="orders")
+    assert read_rows(server.client, "list", "orders") == ROWS * 3
 
 
 @pytest.mark.core
