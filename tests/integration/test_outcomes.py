@@ -9,10 +9,14 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from redis import Redis
 
 from collect_node import Client
 from collect_node.schema.tasks import Run
+from node.base.problems import build_refusal
+from node.core.scheduling.results import ResultRecorder
+from node.services.tasks.storage.gaps import GapWrites
 from tests.combinations.paged_api import PagedApi, serve_paged_api
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
@@ -161,3 +165,38 @@ def test_a_gap_is_published_and_alerts_but_starts_no_other_task(job: Job, redis:
     job.accept(run.error)
     add_entries(5, 6, 7)
     assert (job.run_again().state, job.count_rows()) == ("succeeded", 5)
+
+
+@pytest.mark.core
+def test_a_gap_is_in_the_ledger_before_its_commit(job, redis, monkeypatch):
+    """The reports lack the gap, as those of an attempt that continues behind it would."""
+
+    def add_entries(*numbers):
+        with Redis.from_url(redis) as server:
+            for number in numbers:
+                server.xadd(job.name, {"n": number}, maxlen=2, approximate=False)
+
+    async def disk_is_full(*_):
+        raise build_refusal(507, "disk", "the disk is full")
+
+    def handle_without_notices(recorder, sender, report):
+        counts = replace(report.counts, warnings=(), notices=None)
+        handle_report(recorder, sender, replace(report, counts=counts))
+
+    handle_report = ResultRecorder.handle_report
+    monkeypatch.setattr(ResultRecorder, "handle_report", handle_without_notices)
+    add_entries(1)
+    job.submit(
+        source={"plugin": "redis-stream", "url": redis, "key": job.name, "idle_timeout": 0.1}, mode="incremental"
+    )
+
+    add_entries(2, 3, 4)
+    with monkeypatch.context() as patch:
+        patch.setattr(GapWrites, "_send_to_steward", disk_is_full)
+        patch.setattr("node.services.tasks.storage.gaps.RETRY_DELAYS", ())
+        job.client.control_task(job.name, "run")
+        block_until(lambda: "the disk is full" in str(job.client.list_errors(job.name)))
+        assert job.count_rows() == 1
+
+    block_until(lambda: job.get_run().finished_at)
+    assert (job.get_run().state, job.get_run().error_code, job.count_rows()) == ("partial", "gap", 3)

@@ -47,6 +47,7 @@ from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.tasks.hosts.roots import TaskRoots
 from node.services.tasks.storage.dead_letters import LetterWrites
+from node.services.tasks.storage.gaps import GapWrites
 from node.services.tasks.storage.store import TaskStore
 from node.spec.check import CheckedSpec
 from node.spec.kept_history import dismiss_history
@@ -91,7 +92,7 @@ class RunService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._store = TaskStore(host)
-        self.parts = (LetterWrites(host, self._store),)
+        self.parts = (LetterWrites(host, self._store), GapWrites(host, self._store))
 
     @handles
     async def _check_run_is_reading(self, call: CheckRunReading) -> bool:

@@ -10,7 +10,7 @@ import msgspec
 
 from collect_node._data.ordering import advance_cursor, merge_reported
 from collect_node._plugin.faults import Fault, name_host
-from collect_node._plugin.notices import list_gaps, merge_notices
+from collect_node._plugin.notices import Notices, list_gaps, merge_notices
 from collect_node._plugin.remedies import Phrase
 from collect_node.plurals import format_count
 from gossip.identity import NodeId
@@ -372,14 +372,20 @@ class ResultRecorder:
             notices,
         )
 
-        if len(list_gaps(notices)) > len(list_gaps(before.notices)):  # the next steward must know of it
-            self._next_progress = -math.inf
-            self._progressed[task.id] = task
-
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
         if not is_diff_task_name(task.submission.name):
             self.counters.add_progress(task.tenant, before, shard.totals)
+
+    def record_gaps(self, task: LiveTask, shard: LiveShard, gaps: Notices) -> None:
+        """Add gaps to the totals of a shard. The next `flush` writes them, so that the next steward knows of them."""
+        totals = shard.totals
+        warnings = model.merge_schema_changes(totals.warnings, tuple(gaps))
+        notices = merge_notices(totals.notices, gaps, totals.changed, totals.schema_changes, warnings)
+        shard.totals = msgspec.structs.replace(totals, warnings=warnings, notices=notices)
+        shard.at_ms = self.scheduler.wall_ms
+        self._progressed[task.id] = task
+        self._next_progress = -math.inf
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         if run.request.kind == "letters":
@@ -824,12 +830,13 @@ class ResultRecorder:
     def _record_progress(self, task: LiveTask, run: LiveRun) -> None:
         """Record the progress of as many open shards as fit into one fact, leased ones first.
 
-        Leaving the others out is safe, because a job continues from the checkpoint in its sink.
+        Leaving the others out is safe, because a job continues from the checkpoint in its sink. Only a gap is known
+        nowhere else, so the shards that have one come before all others.
         """
         shards = run.shards.list_begun_shards()
         if run.step.error:
             shards = [run.step, *shards]
-        shards.sort(key=lambda shard: (shard.state == "pending", shard.position is None))
+        shards.sort(key=lambda shard: (not _has_gap(shard), shard.state == "pending", shard.position is None))
         live = ((shard.key, shard.to_progress(run.token)) for shard in shards if _has_progress(shard))
         if chunk := next(chunk_by_size(live, _measure_encoded_size, MAX_FACT_BYTES), None):
             self.scheduler.queue_run_fact(task, FactKind.PROGRESS, run.name, RunProgress(dict(chunk)))
@@ -898,10 +905,14 @@ def _measure_encoded_size(value: object) -> int:
     return len(msgspec.msgpack.encode(value))
 
 
+def _has_gap(shard: LiveShard) -> bool:
+    return bool(list_gaps(shard.totals.notices))
+
+
 def _has_progress(shard: LiveShard) -> bool:
-    """Check whether the shard is open, and has a lease, an error or a position to record."""
+    """Check whether the shard is open, and has a lease, an error, a position or a gap to record."""
     if shard.state == "pending":
-        return bool(shard.error) or shard.position is not None
+        return bool(shard.error) or shard.position is not None or _has_gap(shard)
     return shard.state in OPEN_STATES
 
 

@@ -2,11 +2,12 @@
 
 from collections.abc import Callable, Iterable, Mapping
 
+from collect_node._plugin.notices import Notices
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import FailedReport, JobReport
+from node.core.protocol.jobs import FailedReport, JobKey, JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.bulk_commands import (
@@ -268,6 +269,20 @@ class Steward:
             self.results.handle_report(sender, report)
         if keys := [report.key for report in reports if report.state in FINAL_REPORT_STATES]:
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(keys)))
+
+    def record_gaps(self, key: TaskKey, job: JobKey, gaps: Notices) -> bool:
+        """Add gaps to the shard of a job. Returns False unless this steward knows that the shard has begun.
+
+        A task in a `BulkGroup` has no shard until its first progress report has arrived.
+        """
+        task = self.scheduler.tasks.get(key)
+        if task is None or task.run is None or task.run.name != job.run:
+            return False
+        shard = task.run.find_shard(job)
+        if shard is None or shard not in task.run.shards.list_begun_shards():
+            return False
+        self.results.record_gaps(task, shard, gaps)
+        return True
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record and confirm the successes of a bundle on another node.

@@ -17,6 +17,7 @@ from collect_node._plugin.notices import (
     LOST_BOUNDS,
     PLAIN_WARNING,
     Notice,
+    Notices,
     NoticeText,
     as_warning,
     list_gaps,
@@ -103,9 +104,10 @@ class JobNotices:
         notices = {} if notice == PLAIN_WARNING else {masked: notice.mask(self.mask_text)}
         self._add_pending(JobCounts(warnings=(masked,), notices=notices))
 
-    def take_new_gaps(self) -> list[str]:
-        """Return the texts of the gaps that were reported since the last call."""
-        gaps = [text for text in list_gaps(self.pending.notices) if text not in self._taken_gaps]
+    def take_new_gaps(self) -> Notices:
+        """Return the gaps that were reported since the last call, by their texts."""
+        notices = self.pending.notices or {}
+        gaps = {text: notices[text] for text in list_gaps(notices) if text not in self._taken_gaps}
         self._taken_gaps.update(gaps)
         return gaps
 

@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node._plugin.changes import ChangePosition
 from collect_node._plugin.faults import NO_FAULT, Fault
+from collect_node._plugin.notices import Notices
 from collect_node.plugin import Retryable
 from collect_node.schema.cluster import Lock, ResourceUse
 from collect_node.schema.spec import DEFAULT_PRIORITY
@@ -177,6 +178,13 @@ class StoreDeadLetters(Call[None], name="letters.store"):
     attempt: int
     letters: Sequence[DeadLetter]
     is_late: bool = False
+
+
+class StoreGaps(Call[None], name="gaps.store"):
+    """Write the gaps of a shard to its task's ledger, so that the run ends as "partial" even if its nodes die."""
+
+    job: JobKey
+    gaps: Notices
 
 
 class TakeOverCopy(Call[None], name="takeover.request"):

@@ -7,7 +7,7 @@ Invariants:
 - The checkpoint is never ahead of a sink: it is the position that the last sink committed. The source is
   acknowledged after all sinks.
 - Dead letters are in the ledger before a sink commits their batch. A report may be lost, and not every source gives
-  the same records again. For the same reason, a gap is reported before the commit that passes it.
+  the same records again. For the same reason, a gap is stored before the commit that passes it.
 - A commit that has begun is never interrupted. The sink may be working in a thread, and closing it would pull
   the files from under that thread.
 - If a commit finds another position (PositionMoved), another executor has worked on the shard. The attempt
@@ -226,6 +226,7 @@ class Pipeline:
         """Let the sinks publish the run with their last commit, if they can and the job need not stop at once."""
         if self._control.stop_reason is not StopReason.STOP:
             await self._await_background_commit()
+            await self.progress.announce_gaps()
             to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)
             await self._shield_commit(self._sinks.finish_run(to, self.progress.count_publishable_records()))
 

@@ -26,7 +26,7 @@ from node.core.protocol.jobs import (
     explain_unusable_run,
 )
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
-from node.execution.host.plugin_calls import StoreDeadLetters
+from node.execution.host.plugin_calls import StoreDeadLetters, StoreGaps
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
@@ -37,7 +37,7 @@ from node.execution.pipeline.sinks import is_same_position
 from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields
 
 _LEDGER_TIMEOUT = 600.0
-"""Seconds for which a shard tries again if no replica stores its dead letters."""
+"""Seconds for which a shard tries again if no replica stores its dead letters or gaps."""
 MAX_EXAMPLE_LENGTH = 100
 """Characters kept of the example for a dropped record."""
 
@@ -242,13 +242,27 @@ class ShardProgress:
         return True
 
     async def announce_gaps(self) -> None:
-        """Report new gaps at once. A run that never ends cannot end as "partial", so it raises an alert for each."""
+        """Store new gaps in the ledger. A run that never ends cannot end as "partial", so it raises an alert for each.
+
+        Raises Retryable if the ledger cannot store them. The next attempt then meets the same evidence.
+        """
         if not (gaps := self._plugins.notices.take_new_gaps()):
             return
         self.send_report(self._now())
         if self._plugins.info.spec.source.get("idle_timeout") == "never":
             for text in gaps:
                 await self._plugins.notices.raise_alert(text, critical=True)
+
+        ask = self._plugins.process_host.ask
+        key = self._plugins.notices.key
+        if ask is None or key.kind not in (JobKind.SHARD, JobKind.SOLO):
+            return
+        try:
+            await ask(StoreGaps(key, gaps))
+        except Refused as refused:
+            if refused.problem.status != 501:  # the worker of a runner without a ledger
+                problem = f"a gap cannot be stored: {refused}"
+                raise Retryable(problem, give_up_after=_LEDGER_TIMEOUT, code="ledger") from None
 
     def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
         """Mark everything read so far as committed.

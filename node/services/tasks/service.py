@@ -52,6 +52,7 @@ from node.services.tasks.queries.streams import StreamLists, TaskStreams
 from node.services.tasks.queries.task_text import TaskTexts
 from node.services.tasks.queries.waiting import RunWaits
 from node.services.tasks.storage.dead_letters import LetterWrites
+from node.services.tasks.storage.gaps import GapWrites
 from node.services.tasks.storage.replicas import Replicas
 from node.services.tasks.storage.store import TaskStore
 from node.services.tasks.storage.watches import TaskWatches
@@ -151,6 +152,7 @@ class TaskService(Service):
             CopyTakeovers(replicas, store),
             Inheritances(store),
             LetterWrites(host, store),
+            GapWrites(host, store),
             LatencyProbe(host.rules),
         )
 

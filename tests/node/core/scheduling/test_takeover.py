@@ -10,6 +10,7 @@ from node.core.protocol import messages
 from node.core.protocol.jobs import JobCounts
 from node.core.protocol.run_notes import CHOICES
 from node.core.scheduling.executor import HOLDING_INTERVAL
+from sharding.ids import parse_task_id
 from state.facts import StewardClaim, Totals, make_fact_key
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.support.takeovers import OWNERSHIP, find_steward, make_mesh
@@ -87,7 +88,7 @@ def test_the_run_of_a_dead_steward_continues_under_another() -> None:
     assert rest[0].get_run_fact(task).totals.written == 30  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("reporter", ["plan", "shard"])
+@pytest.mark.parametrize("reporter", ["plan", "shard", "call"])
 def test_a_gap_and_a_note_outlast_their_steward(reporter: str) -> None:
     told = JobCounts(fields={CHOICES: ["a note"]}, warnings=("lost",), notices={"lost": LOST_MESSAGES})
     counts = {kind: told if kind == reporter else JobCounts() for kind in ("plan", "shard")}
@@ -100,7 +101,10 @@ def test_a_gap_and_a_note_outlast_their_steward(reporter: str) -> None:
     planner.end_job(planner.only_job("plan"), "planned", plans=plans, counts=counts["plan"])
     advance_all(harnesses, 0.5)
     first = next(harness for harness in harnesses if harness.find_jobs("shard"))
-    first.end_job(first.find_jobs("shard")[0], counts=counts["shard"])
+    if reporter == "call":  # the job dies after its commit, and never reports
+        assert old.core.steward.record_gaps(parse_task_id(task), first.find_jobs("shard")[0].key, told.notices)
+    else:
+        first.end_job(first.find_jobs("shard")[0], counts=counts["shard"])
     advance_all(harnesses, 0.5)
 
     rest = [harness for harness in harnesses if harness is not old]
@@ -116,7 +120,7 @@ def test_a_gap_and_a_note_outlast_their_steward(reporter: str) -> None:
 
     fact = rest[0].get_run_fact(task)
     assert (fact.state, fact.error, fact.error_code) == ("partial", "lost", "gap")
-    assert fact.totals.fields[CHOICES] == ["a note"]
+    assert reporter == "call" or fact.totals.fields[CHOICES] == ["a note"]
 
 
 def test_an_executor_continues_a_job_that_a_new_steward_leases_again() -> None:
