@@ -440,6 +440,23 @@ def move_back(value: Any, amount: float) -> Any:
     return from_sort_key((key[0], key[1] - distance))
 
 
+_RECENT_SECONDS = (10**9, 4 * 10**9)
+"""The years 2001 to 2096, in seconds since 1970."""
+
+
+def guess_units_per_second(value: Any) -> int | None:
+    """Return 1 for a number that looks like seconds since 1970, 1,000 for milliseconds, and so on; otherwise None.
+
+    An id may look like that too.
+    """
+    key = to_sort_key(value)
+    if key is not None and key[0] == NUMBER:
+        for units in (1, 10**3, 10**6, 10**9):
+            if _RECENT_SECONDS[0] * units <= key[1] < _RECENT_SECONDS[1] * units:
+                return units
+    return None
+
+
 _SCALAR_TYPES = (str, int, float, Decimal)
 MIN_TEXT_VALUES = 16
 """A count of text values. In a column of numbers, fewer may just mark missing values ("NA", "n/a", "unknown")."""

@@ -283,9 +283,7 @@ class Source(Plugin[OptionsT]):
     """Internal. Each run reads everything and compares it with the last, as a crawl does. So a full task has a state
     too, and every stream can be incremental. Set `tracks_changes` as well."""
     deduplicates_overlap: ClassVar[bool] = False
-    """Internal. The source honours `Since.lag`, so a task may set `lag` although a sink has no key."""
-    misses_late_commits: ClassVar[bool] = False
-    """Internal. The cursor may pass rows of open transactions, so a task without `lag` gets a warning."""
+    """Internal. The source finds late rows itself, and honours `Since.lag`, so no sink needs a key for that."""
     writes_paths: ClassVar[bool] = False
     """Internal. `list_paths` names folders that it writes to, as for downloads. They need not exist."""
     counted_positions: ClassVar[bool] = False

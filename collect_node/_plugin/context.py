@@ -424,6 +424,10 @@ async def _keep_secret(_path: Sequence[str | int], _value: str) -> bool:
     return False
 
 
+def _hides_nothing(_stream: str, _name: str) -> bool:
+    return False
+
+
 class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a `PluginContext` that only built-in plugins use. It may change in any version.
 
@@ -450,6 +454,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     **Sources**
 
     - `named_streams`: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
+    - `hides_field`: `(stream, name)` tells whether a transform may mask or drop a field. Set for database sources.
     - `replaces_rows`: Set for a crawl. The run removes the rows of a sink that it has not read.
     - `is_run_reading`: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
       read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source that
@@ -511,6 +516,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     hides_values: bool = False
 
     named_streams: Collection[str] = ()
+    hides_field: Callable[[str, str], bool] = _hides_nothing
     replaces_rows: bool = False
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
 

@@ -339,6 +339,8 @@ class Since(msgspec.Struct, frozen=True):
     yet."""
     has_lag: bool = False
     """Internal. The task sets `incremental.lag`. If `keyed`, the node has already moved `value` back by it."""
+    start: Any = None
+    """Internal. The task's `incremental.start`. No search for late rows reaches below it."""
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):

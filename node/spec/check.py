@@ -98,10 +98,6 @@ _TIME_PLACEHOLDER = re.compile(
     """,
     re.VERBOSE,
 )
-_LATE_COMMITS = (
-    "incremental.lag: the source cannot see open transactions, so a row that is committed after one with a higher "
-    'cursor value may never be collected; set lag to the duration of your longest transaction, such as "5m"'
-)
 
 
 def limit_effort(check: Callable[[], T]) -> T:
@@ -440,8 +436,6 @@ class SpecChecker:
         # A `lag` reads rows twice. Unless the source removes these repeats itself, the sinks need a key.
         if source is None or not source.deduplicates_overlap:
             _check_lag(spec, plugins.registry, problems, source_keys=has_stream_keys(spec, source or Source))
-        elif source.misses_late_commits and spec.incremental is not None and spec.incremental.lag is None:
-            problems.hints.append(_LATE_COMMITS)
 
         if source is not None and not problems.has_error_at("/source"):
             check_streams(spec, source, readers, problems, placed=placed, single=single)

@@ -344,10 +344,6 @@ def get_program_name(table: PluginTable) -> str | None:
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
 
 
-_RECENT_SECONDS = (10**9, 4 * 10**9)
-"""The years 2001 to 2096, in seconds since 1970."""
-
-
 def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     """Return where an incremental run starts reading, as `(value, inclusive)`. `cursor` is None for a first run."""
     section = spec.incremental
@@ -358,21 +354,9 @@ def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
     if not has_keys_in_all_sinks(spec):
         return cursor, False
     if lag := float(section.lag or 0):
-        return spell_like(ordering.move_back(cursor, lag * _count_units_per_second(cursor)), cursor), True
+        units = ordering.guess_units_per_second(cursor) or 1
+        return spell_like(ordering.move_back(cursor, lag * units), cursor), True
     return cursor, True
-
-
-def _count_units_per_second(cursor: Any) -> int:
-    """Return 1,000 for a cursor that looks like milliseconds since 1970, and so on; otherwise 1.
-
-    An id may look like that too. The run then only reads more rows again, which the keys of its sinks remove.
-    """
-    key = ordering.to_sort_key(cursor)
-    if key is not None and key[0] == ordering.NUMBER:
-        for units in (10**3, 10**6, 10**9):
-            if _RECENT_SECONDS[0] <= key[1] / units < _RECENT_SECONDS[1]:
-                return units
-    return 1
 
 
 def find_ranges_to_collect(spec: TaskSpec, covered: list[Interval], *, force: bool) -> list[Interval]:

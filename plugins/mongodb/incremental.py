@@ -17,12 +17,13 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node.plugin import Batch, Record, Rejected, Since
-from plugins.mongodb.queries import MongoFilter, match_range_superset
+from plugins.mongodb.queries import MongoFilter, match_range_superset, match_up_to
 from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.values import decode_documents
 from plugins.shared.reading import future
 from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
 from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.overlap import CursorRow, Window
 
 _TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""
@@ -34,7 +35,8 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     `bound`: the highest one; None if the plan found no value. `below`: the bound itself belongs to another shard.
     `max_time`: times from this one on cannot become the cursor. `future_apart`: these belong to another shard. `group`:
     collect these documents only. `horizon`: the cursor must not rise above this value. `left_out`: how many
-    documents without a value no run has copied; None: the shard counts all that have no value.
+    documents without a value no run has copied; None: the shard counts all that have no value. `start`: the shard
+    begins at this value instead of the cursor, to collect late documents.
     """
 
     bound: Any
@@ -44,6 +46,7 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     group: KeyGroup | None = None
     horizon: Any = None
     left_out: int | None = None
+    start: Any = None
 
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
@@ -104,7 +107,7 @@ class WindowFilter:
         batch.records = [
             record
             for record, value in zip(batch.records, ordering.get_column(batch.records, self._since.field), strict=True)
-            if has_value(value) and self._has_key(group.identify_row(record["_id"], value))
+            if has_value(value) and self._has_key(group.identify_row(record["_id"], value), value)
         ]
         batch.rejected = ()  # the other shards report them
         batch.max_cursor = "" if group.value is None else None
@@ -178,6 +181,32 @@ async def find_boundary_documents(
             if is_future(value):
                 result.null_cursor.add(record["_id"])
             result.add_row(record["_id"], value)
+
+
+async def read_window(reader: Reader, user_filter: MongoFilter, field: str, window: Window) -> list[CursorRow]:
+    """Answer a window of the search for late documents. The server cannot sort texts by what they mean."""
+    collection, session = reader
+    in_range = [user_filter, match_range_superset(field, window.low, window.high)]
+    texts = collection.find_raw_batches(
+        {"$and": [*in_range, {field: {"$type": _TEXT_TYPES}}]}, {field: 1}, session=session
+    )
+    # The limit counts the documents in the window, so the server must leave out all those above it.
+    others = collection.find_raw_batches(
+        {"$and": [*in_range, match_up_to(field, window.high, inclusive=window.has_end)]},
+        {field: 1},
+        sort=[(field, -1)],
+        limit=window.limit,
+        allow_disk_use=True,
+        session=session,
+    )
+
+    rows: list[CursorRow] = []
+    for cursor in (texts, others):
+        async for page in _decode_batches(cursor):
+            rows += zip(ordering.get_column(page, field), [record["_id"] for record in page], strict=True)
+            if len(rows) > 2 * window.limit:
+                rows = window.select_rows(rows)
+    return window.select_rows(rows)
 
 
 async def _decode_batches(cursor: Any) -> AsyncIterator[list[Record]]:

@@ -49,6 +49,23 @@ def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
     return {"$or": [{field: typed}, {field: ids}, {field: {"$type": "binData"}}]}
 
 
+def match_up_to(field: str, high: Any, *, inclusive: bool) -> MongoFilter:
+    """Match the documents whose field is a number, a date or an ObjectId up to `high`. Texts are left out."""
+    match ordering.to_sort_key(high):
+        case (ordering.STRING, text) if ObjectId.is_valid(text):
+            bound = ObjectId(text)
+        case (ordering.INSTANT, nanoseconds):
+            bound = _to_bson_bound(ordering.INSTANT, nanoseconds, math.inf)
+            inclusive = inclusive or nanoseconds % 10**6 > 0  # a date has only milliseconds
+        case (ordering.NUMBER, int(number)) if abs(number) < 2**63:
+            bound = number
+        case (ordering.NUMBER, number):
+            bound = Decimal128(str(ordering.from_sort_key((ordering.NUMBER, number))))
+        case _:
+            return {field: {"$in": []}}
+    return {field: {"$lte" if inclusive else "$lt": bound}}
+
+
 def _to_bson_bound(domain: int, value: Any, outwards: float) -> Any:
     """Return the bound as a BSON value.
 

@@ -45,6 +45,7 @@ from plugins.mongodb.incremental import (
     find_boundary_documents,
     find_highest_value,
     find_present_maximum,
+    read_window,
 )
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.secondaries import CURRENT, Reader, choose_start_time, may_read_secondary, open_reader
@@ -62,6 +63,7 @@ from plugins.mongodb.values import (
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
 from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.overlap import move_cursor_to, run_async_search, search_late_rows
 from plugins.shared.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
 from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
 
@@ -212,11 +214,23 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         top = highest.value
         is_new = top is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(top))
         window = CursorWindow(top if is_new else since.value, max_time)
+        horizon = highest.find_cursor_limit(since)
+        search = search_late_rows(
+            self.context,
+            request,
+            self.source_state,
+            table=collection.name,
+            key=["_id"],
+            high=horizon or highest.present,
+        )
+        start = await run_async_search(search, functools.partial(read_window, reader, self._user_filter, since.field))
         if since.keyed:
-            return [msgspec.structs.replace(window, horizon=highest.find_cursor_limit(since), left_out=0)]
+            return [msgspec.structs.replace(window, horizon=horizon, left_out=0, start=start)]
 
         window.left_out = await self._count_left_out(reader, request, since)
-        documents = BoundaryRows(since, window.bound, last, highest.find_overlap_start(since))
+        documents = BoundaryRows(
+            since, window.bound, last, future_start=highest.find_future_start(since), late_start=start
+        )
         await find_boundary_documents(reader, self._user_filter, since.field, documents, max_time)
         boundary = plan_boundary(since, documents, last)
         if boundary.state != last:
@@ -315,6 +329,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
     ) -> AsyncGenerator[Batch, None]:
         """Yield the batches. If the shard selects documents, a batch may have no records and only move the position."""
         window = _parse_window(context.shard)
+        context = msgspec.structs.replace(context, request=move_cursor_to(context.request, window and window.start))
         since = context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
 

@@ -1114,9 +1114,6 @@ class MysqlReader(DigestingReader[Mysql]):
                 return f"{other} has the engine {engine}, which has no snapshots; use InnoDB"
         return ""
 
-    async def explain_hidden_transactions(self) -> str:
-        return "the server does not show which rows open transactions have written"
-
     @contextlib.asynccontextmanager
     async def guard_snapshot_page(self, table: TableName | None) -> AsyncIterator[None]:
         """Release the metadata locks after each page, as mysqldump does after each table."""

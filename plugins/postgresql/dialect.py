@@ -865,16 +865,6 @@ class PostgresqlReader(DigestingReader[Postgresql]):
                 raise
             return ()
 
-    async def explain_hidden_transactions(self) -> str:
-        [[is_standby, sees_locks]] = await self._db.fetch_rows(
-            "SELECT pg_is_in_recovery(), has_table_privilege('pg_locks', 'SELECT') "
-            "AND has_table_privilege('pg_stat_activity', 'SELECT') "
-            "AND has_function_privilege('pg_lock_status()', 'EXECUTE')"
-        )
-        if is_standby:
-            return "a standby does not show the open transactions of its primary"
-        return "" if sees_locks else "the user may not read pg_locks and pg_stat_activity"
-
     async def prefer_index_order(self) -> None:
         """Forbid sorting. Without statistics, as after a load, each page would sort the rest of the shard."""
         await self._db.execute("SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true)")

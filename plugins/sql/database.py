@@ -887,10 +887,6 @@ class DatabaseReader(DatabaseRole[D_co]):
         """List the open transactions that the server shows. `sources`: the SQL after FROM of some relations."""
         return ()
 
-    async def explain_hidden_transactions(self) -> str:
-        """Say why `find_open_transactions` misses transactions that can commit late; "" if it does not."""
-        return ""
-
     async def prefer_index_order(self) -> None:
         """Make the statements of this transaction read an index in order, where they could also sort."""
 

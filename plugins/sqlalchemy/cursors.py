@@ -5,9 +5,10 @@ The database selects a few rows too many, because a driver may round times. The 
 
 import contextlib
 import hashlib
+import itertools
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import msgspec
@@ -21,6 +22,8 @@ from plugins.shared.options.decoding import find_nearest_name
 from plugins.shared.reading import future
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
 from plugins.shared.reading.future import HighestValue
+from plugins.shared.reading.overlap import CursorRow, Window
+from plugins.shared.reading.snapshots import hash_columns
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")
@@ -29,6 +32,8 @@ _CURSOR_KINDS = ("int64", "decimal", "float64", *_TIME_KINDS)
 
 class _Window(msgspec.Struct):
     """The end of a shard. `cursor`: the upper bound. Times from `max_time` on are as unusable as NULL.
+
+    `start`: the shard begins at this value instead of the cursor, to collect late rows.
 
     The rest is for sinks without a key. `until`: the highest value that is collected apart from `groups`. `below`: that
     value is left out. `knows_unusable`: the plan has noted the keys of all rows without a usable value.
@@ -40,6 +45,7 @@ class _Window(msgspec.Struct):
     below: bool = False
     groups: list[KeyGroup] = []
     knows_unusable: bool = True
+    start: Any = None
 
 
 class TableCursor:
@@ -72,27 +78,57 @@ class TableCursor:
         maximum = self._db.scalar(sa.select(sa.func.max(self._column)).where(condition))
         return to_json_value(build_loader(self._type)(maximum))
 
-    def plan_window(self, highest: HighestValue, max_time: str, last: BoundaryState) -> tuple[Position, BoundaryPlan]:
-        """Return the end of the shard, and its boundary. `last`: the state of the previous run."""
+    @property
+    def key_names(self) -> list[str]:
+        """The columns that identify a row. Without a primary key, these are all."""
+        return list(self._schema.key or self._fields)
+
+    def read_window(self, window: Window) -> list[CursorRow]:
+        """Answer a window of the search for late rows. Few dialects spell a limit alike, so the reading just ends."""
+        selected = self._column <= self._bind_value(ordering.move_back(window.high, -1))
+        if window.low is not None:
+            selected = self._select_range(window.low, window.high)
+        is_above = ordering.build_cursor_filter(window.high, inclusive=not window.has_end)
+
+        with contextlib.closing(self._select_keys(selected, self._column.desc())) as records:
+            rows = ((to_json_value(record[self._since.field]), to_json(to_json_value(record))) for record in records)
+            return window.select_rows(itertools.islice((row for row in rows if not is_above(row[0])), window.limit))
+
+    def _select_keys(self, condition: sa.ColumnElement[bool], *order: Any) -> Generator[Record, None, None]:
+        """Yield the key and the cursor value of some rows."""
+        names = {self._since.field, *self.key_names}
+        schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
+        query = sa.select(*(self._table.c[field.name] for field in schema.fields)).where(condition).order_by(*order)
+        return select_records(self._db, query, schema)
+
+    def plan_window(
+        self, highest: HighestValue, max_time: str, last: BoundaryState, late_start: Any
+    ) -> tuple[Position, BoundaryPlan]:
+        """Return the end of the shard, and its boundary.
+
+        `last`: the state of the previous run. `late_start`: the result of `search_late_rows`.
+        """
         top = highest.value
         since = self._since
         if since.keyed:  # every sink has a key, so collecting a row again does no harm
             cursor = highest.find_cursor_limit(since) or top
-            return msgspec.to_builtins(_Window(cursor, max_time)), BoundaryPlan(BoundaryState(), [])
+            return msgspec.to_builtins(_Window(cursor, max_time, start=late_start)), BoundaryPlan(BoundaryState(), [])
 
         # Without keys in the sinks, the rows at the boundary must be identified, so that each is collected once.
         # The bound must not fall below the cursor if the newest rows are gone, or if the cursor is in the future.
-        stays_at_cursor = since.lag or top is None or highest.has_cursor_ahead(since)
-        bound = ordering.pick_higher(top, since.value) if stays_at_cursor else top
-        rows = BoundaryRows(since, bound, last, highest.find_overlap_start(since))
+        rows = BoundaryRows(
+            since,
+            ordering.pick_higher(top, since.value),
+            last,
+            future_start=highest.find_future_start(since),
+            late_start=late_start,
+            columns="" if self._schema.key else hash_columns(self.key_names),
+        )
         identify = self._build_identifier()
         ranges = (self._select_range(group.first_value, group.value) for group in rows.groups)
-        names = {since.field, *(self._schema.key or self._fields)}
-        schema = Schema(tuple(field for field in self._schema.fields if field.name in names))
-        query = sa.select(*(self._table.c[field.name] for field in schema.fields)).order_by(*self._table.primary_key)
-        query = query.where(sa.or_(self._select_unusable(max_time), *ranges))
+        at_boundary = sa.or_(self._select_unusable(max_time), *ranges)
 
-        with contextlib.closing(select_records(self._db, query, schema)) as records:
+        with contextlib.closing(self._select_keys(at_boundary, *self._table.primary_key)) as records:
             for record in records:
                 value = self._get_usable_value(record, max_time)
                 if value is None:
@@ -122,9 +158,14 @@ class TableCursor:
         identify = self._build_identifier()
         is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
         is_past_end = ordering.build_cursor_filter(window.until, inclusive=window.below)
+        keyless = not self._schema.key
         tests = [
             # A group without a value holds the rows that have no usable cursor value.
-            (group, group.value is not None and group.build_value_filter(since), group.build_key_filter())
+            (
+                group,
+                group.value is not None and group.build_value_filter(since),
+                group.build_key_filter(keyless=keyless),
+            )
             for group in window.groups
         ]
 
@@ -139,7 +180,7 @@ class TableCursor:
 
             # A row at the boundary is also collected if one of its groups names its key.
             key = identify(record) if groups else None
-            if is_wanted or any(has_key(group.identify_row(key, value)) for group, has_key in groups):
+            if is_wanted or any(has_key(group.identify_row(key, value), value) for group, has_key in groups):
                 yield record
 
     def complete_batch(self, batch: Batch, end: Position) -> Batch:

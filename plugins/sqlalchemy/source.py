@@ -19,6 +19,7 @@ from collect_node.plugin import (
 )
 from plugins.catalog.capabilities import HandlesFutureTimes, ListsColumns
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.shared.reading.overlap import move_cursor_to, run_search, search_late_rows
 from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
 from plugins.shared.tables.names import select_plain_names
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
@@ -45,7 +46,7 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
     stream_options = ("table",)
     deterministic = False
     reads_tables = True
-    deduplicates_overlap = misses_late_commits = True
+    deduplicates_overlap = True
     list_hosts = staticmethod(list_hosts)
     list_paths = staticmethod(list_paths)
 
@@ -99,7 +100,11 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
             cursor = table.open_cursor(since)
             highest = cursor.find_highest_value(max_time, self.context.clock)
             self.highest_cursor = highest.report_to_node(since)
-            return cursor.plan_window(highest, max_time, last)
+            high = highest.find_cursor_limit(since) or highest.present
+            search = search_late_rows(
+                self.context, request, self.source_state, table=name, key=cursor.key_names, high=high
+            )
+            return cursor.plan_window(highest, max_time, last, run_search(search, cursor.read_window))
 
         end, boundary = await self._db.run(plan_window)
         if boundary.state != last:
@@ -112,6 +117,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
         table = await self._db.run(lambda db: self._open_table(db, context.request.stream))
         name = self.options.table or context.request.stream
         require_planned_columns(context.shard, name, list(table.schema.index_fields()))
+        request = move_cursor_to(context.request, (context.shard.end or {}).get("start"))
+        context = msgspec.structs.replace(context, request=request)
         async with contextlib.aclosing(self._db.iterate(lambda _: table.read_batches(context))) as batches:
             async for batch in batches:
                 yield batch

@@ -1,6 +1,7 @@
 """Derives information from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
 import functools
+import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,7 +22,7 @@ from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.spec.due import DUE_MARK, DueError, fill_due, list_filled_texts
-from node.spec.effective import contains_placeholder, deletes_rows, require_sections
+from node.spec.effective import contains_placeholder, deletes_rows, has_keys_in_all_sinks, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
     bind_transform,
@@ -278,6 +279,31 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def get_sink_traits(self, index: int) -> SinkTraits:
         return self.registry.get_sink_traits(self.spec.sink[index])
+
+    @property
+    def upserts_tables(self) -> bool:
+        """Whether every sink is a table that upserts by a key, so that nobody notices a row that comes again."""
+
+        def is_upserted_table(index: int, table: PluginTable) -> bool:
+            sink = self.get_sink_traits(index)
+            # A buffer does not say whether the real sink is a webhook or a queue, but these never upsert by default.
+            may_pass_on = sink.is_append_only or (self.writes_to_buffer and not sink.upserts_by_default)
+            return table.get("mode") != "append" and not may_pass_on
+
+        return has_keys_in_all_sinks(self.spec) and all(itertools.starmap(is_upserted_table, enumerate(self.spec.sink)))
+
+    @property
+    def may_repeat_rows(self) -> bool:
+        """Whether an incremental source may give rows again that an earlier run has stored; see `Since.keyed`.
+
+        A database can tell the rows near its cursor apart, so it repeats them only for tables. Other sources repeat
+        them for all sinks with a key. A sink that `is_log` stores them twice even then, so it needs a stated `lag`.
+        """
+        if self.source_class.deduplicates_overlap:
+            return self.upserts_tables
+        has_lag = self.spec.incremental is not None and bool(self.spec.incremental.lag)
+        has_log = any(self.get_sink_traits(index).is_log for index in range(len(self.spec.sink)))
+        return has_keys_in_all_sinks(self.spec) and (has_lag or not has_log)
 
     def is_sink_remote(self, index: int) -> bool:
         return any(self.job.sink_nodes[index : index + 1])

@@ -14,7 +14,6 @@ from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node._plugin.notices import as_warning
-from collect_node._plugin.traits import SinkTraits
 from collect_node.plugin import (
     CollectContext,
     CollectRequest,
@@ -64,7 +63,7 @@ from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
-from node.spec.masks import hides_values
+from node.spec.masks import hides_field, hides_values
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.stream_sources import has_endpoints
@@ -337,6 +336,8 @@ class JobPlugins:
             context = replace_internal(context, hides_values=hides_values(self.info.task_spec))
         if TRAITS[self.info.source].is_api or is_download(self.info.spec.source):
             context = self._add_http_settings(context)
+        if plugin_class.deduplicates_overlap:
+            context = replace_internal(context, hides_field=functools.partial(hides_field, self.info.task_spec))
         if plugin_class.compares_runs:
             replaces = any(replaces_rows(self.info, index) for index in range(len(self.info.spec.sink)))
             context = replace_internal(context, replaces_rows=replaces)
@@ -603,7 +604,7 @@ class JobPlugins:
             mode=job.mode,
             range=job.range,
             ranges=job.ranges,
-            since=None if job.since is None else _complete_since(self.info, job.since, sinks),
+            since=None if job.since is None else _complete_since(self.info, job.since),
             hints=job.hints,
             source_state=source_state,
             replaces_rows=job.mode == "full" and not all(map(self.info.keeps_deleted_rows, replacing)),
@@ -805,19 +806,20 @@ class JobPlugins:
         return JobRotation(stated, issuer, host=self.process_host, notices=self.notices, tenant=tenant, protect=protect)
 
 
-def _complete_since(info: JobInfo, since: Since, sinks: Sequence[SinkTraits]) -> Since:
-    """Return `since`, completed with the task's lag settings and whether the source may repeat records (`keyed`).
-
-    It may if all sinks have a key. A sink that `is_log` stores such records twice even then, so with one it may only if
-    the task sets a lag.
-    """
+def _complete_since(info: JobInfo, since: Since) -> Since:
+    """Return `since`, completed with the task's settings and whether the source may repeat records (`keyed`)."""
     section = info.spec.incremental
+    if section is not None:
+        since = msgspec.structs.replace(since, has_lag=section.lag is not None, start=section.start)
+    if info.may_repeat_rows:
+        return msgspec.structs.replace(since, keyed=True)
+
     lag = float(section.lag or 0) if section else 0
-    if not has_keys_in_all_sinks(info.spec):
-        return msgspec.structs.replace(since, keyed=False, lag=lag, has_lag=bool(lag))
-    if lag or not any(sink.is_log for sink in sinks):
-        return msgspec.structs.replace(since, keyed=True, lag=0, has_lag=bool(lag))
-    return Since(since.field, since.value, inclusive=since.inclusive and info.job.cursor is None)
+    cursor = info.job.cursor
+    if cursor is None or not has_keys_in_all_sinks(info.spec):
+        return msgspec.structs.replace(since, lag=lag)
+    # The steward has seen the keys of the sinks, and so has moved the start to the cursor or below it.
+    return msgspec.structs.replace(since, value=cursor if lag else since.value, inclusive=False, lag=lag)
 
 
 def _choose_batch_size(info: JobInfo, source: type[Source], *, columnar: bool) -> tuple[int, int]:

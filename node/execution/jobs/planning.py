@@ -164,6 +164,7 @@ class RunPlanner:
         self._hints = {
             **self._hints,
             "full_streams": sum(choice.mode == "full" and not choice.status for choice in chosen),
+            "incremental_streams": sum(choice.mode == "incremental" and not choice.status for choice in chosen),
         }
         copied = await self._copy_small_streams(source, [stream for stream in chosen if not stream.status])
         self._sharded_streams = sum(not stream.status for stream in chosen) - len(copied)

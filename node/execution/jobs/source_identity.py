@@ -19,7 +19,7 @@ from node.execution.checks.replaced_server import needs_server_id
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.connections import CONNECTION_KEYS
-from node.spec.effective import drop_operational_options, has_keys_in_all_sinks, keeps_rows
+from node.spec.effective import drop_operational_options, keeps_rows
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_cursor, hides_field, hides_values
 from node.spec.model import split_path
@@ -152,8 +152,8 @@ async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
     if hides_cursor(spec, info.stream_name):
         return True
     # Besides the cursor, a source that `deduplicates_overlap` may save the keys of the rows near it, so that it does
-    # not deliver them twice. It has no need to if the sink merges rows by key.
-    if not source.deduplicates_overlap or (has_keys_in_all_sinks(info.spec) and not info.get_sink_traits(0).is_log):
+    # not deliver them twice. If the sink merges rows by key, it notes no hidden key.
+    if not source.deduplicates_overlap or info.may_repeat_rows:
         return False
 
     key = spec.source.get("key") or (await source.describe_stream(info.stream_name)).schema.key  # see `BoundaryState`

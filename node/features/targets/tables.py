@@ -126,6 +126,7 @@ class TablePlanner(planning.RunPlanner):
 
             chosen = await self.choose_streams(source)
             self._hints["full_streams"] = sum(stream.mode == "full" and not stream.status for stream in chosen)
+            self._hints["incremental_streams"] = sum(stream.mode == "incremental" for stream in chosen)
             self.failed += [stream for stream in chosen if stream.status == "failed"]
             # A table has a status only if this run does not collect it: it is skipped, missing or has failed.
             for stream in (stream for stream in chosen if not stream.status):

@@ -7,9 +7,13 @@ noted rows, and the next run collects only the others.
 
 If there are too many rows to note their keys, only their number is noted. If it grows, the next run has a gap.
 
-With `lag`, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound. A row of
-the overlap is noted by its key together with its cursor value, so each new version of it is collected. If there are too
-many, the next run compares a checksum, because a row that leaves the overlap would hide a late one in a count.
+To find late rows, the boundary widens from one value to the *overlap*: all values up to `lag` below the upper bound, or
+by default those that `plugins.shared.reading.overlap` chooses. A row of the overlap is noted by its key together with
+its cursor value, so each new version of it is collected. If there are too many, the next run compares a checksum,
+because a row that leaves the overlap would hide a late one in a count.
+
+In a source without a key, a digest of all values stands in for it, so an edited row looks new. But if no other row has
+its cursor value, that value identifies it too. Such a row is therefore also noted as `[value]`, its *mark*.
 
 If the upper bound lies ahead of the source's clock, new rows will appear below it. The overlap then reaches down to the
 present value, until the clock has passed the cursor; see `plugins.shared.reading.future`.
@@ -18,6 +22,7 @@ present value, until the clock has passed the cursor; see `plugins.shared.readin
 import base64
 import hashlib
 import zlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
@@ -33,6 +38,7 @@ from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Position, Since
 from collect_node.plurals import format_count
 from plugins.shared.reading.future import has_zone
+from plugins.shared.reading.overlap import is_below
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""
@@ -40,6 +46,8 @@ MAX_RANGES = 250
 """The most ranges in `Keys`. Each becomes a condition of a statement."""
 MAX_DIGESTS = 50_000
 """The most digests in `Keys`. They take 400 kB in the plan of the run."""
+LATE_ARRIVALS = 0.25
+"""The share by which an overlap may exceed that, because rows have arrived since it was measured."""
 DIGEST_BYTES = 6
 """With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
 MAX_AHEAD = timedelta(days=8)
@@ -63,6 +71,7 @@ class BoundaryState(msgspec.Struct, array_like=True):
         tie_count, null_cursor_count: The numbers of these rows.
         low: Where the overlap begins; None if there is none.
         checksum: The checksum of the `ties` of an overlap.
+        columns: In a source without a key, a digest of the columns on which the keys depend.
 
     """
 
@@ -73,6 +82,7 @@ class BoundaryState(msgspec.Struct, array_like=True):
     null_cursor_count: int | None = None
     low: Any = None
     checksum: int | None = None
+    columns: str = ""
 
 
 class KeyGroup(msgspec.Struct, omit_defaults=True):
@@ -111,39 +121,72 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
         """Return what `keys` holds for a row with this key and cursor value."""
         return key if self.low is None else [key, ordering.to_canonical(to_json_value(value))]
 
-    def build_key_filter(self) -> Callable[[Position], bool]:
-        """Return a function that tells whether a key belongs to the group."""
+    def build_key_filter(self, *, keyless: bool = False) -> Callable[[Position, Any], bool]:
+        """Return a function that tells by its key and its cursor value whether a row belongs to the group."""
         excluded = _build_membership_test(self.without)
         included = None if self.keys is None else _build_membership_test(self.keys)
-        return lambda key: (included is None or included(key)) and not excluded(key)
+        has_marks = keyless and self.low is not None
+
+        def has_row(key: Position, value: Any) -> bool:
+            is_included = included is None or included(key) or (has_marks and included(_mark_value(value)))
+            return is_included and not excluded(key)
+
+        return has_row
 
 
 class KeyList(msgspec.Struct):
-    """The keys of `count` rows. If there are more than `MAX_KEYS` rows, some keys are missing."""
+    """The keys of `count` rows. If there are more than `MAX_KEYS` rows, some keys are missing.
+
+    `values`: the cursor value of each key, in an overlap.
+    """
 
     keys: list[Position] = []
     count: int = 0
     checksum: int = 0
+    values: list[Any] = []
 
-    def add(self, key: Position) -> None:
+    def add(self, key: Position, value: Any = None) -> None:
         self.count += 1
         self.checksum += zlib.crc32(msgspec.json.encode(key))
         if self.count <= MAX_KEYS:
             self.keys.append(key)
+            self.values.append(value)
 
     def compact_keys(self) -> Keys | None:
         """Return the keys in their compact form, or None if there are too many."""
         return _compact_keys(self.keys) if self.count <= MAX_KEYS else None
+
+    def list_marks(self) -> list[Position | None]:
+        """Return the mark of each key, or None for a key whose cursor value other rows have too."""
+        counts = Counter(self.values)
+        return [_mark_value(value) if counts[value] == 1 else None for value in self.values]
 
 
 class BoundaryRows:
     """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
 
     Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
-    `overlap_start`: the overlap reaches at least down to this value, even without `lag`.
+
+    Args:
+        since: The cursor.
+        bound: The highest value that the run collects.
+        last_state: The state of the previous run.
+        future_start: The overlap reaches at least down to this value, because the bound is in the future or held back.
+        late_start: The result of `find_overlap_start`, which has made sure that these rows are not too many.
+        columns: For a source without a key, the value of `BoundaryState.columns`.
+
     """
 
-    def __init__(self, since: Since, bound: Any, last_state: BoundaryState, overlap_start: Any = None) -> None:
+    def __init__(
+        self,
+        since: Since,
+        bound: Any,
+        last_state: BoundaryState,
+        *,
+        future_start: Any = None,
+        late_start: Any = None,
+        columns: str = "",
+    ) -> None:
         if since.lag and ordering.is_text_cursor(bound):
             raise Permanent(
                 f"lag needs times or numbers, but {since.field!r} holds text such as {bound!r}; "
@@ -153,14 +196,18 @@ class BoundaryRows:
 
         # The rows to compare with those that the last run has noted: its overlap, unless the cursor is above that now.
         self.cursor_group = KeyGroup(since.value, None)
-        if last_state.low is not None and ordering.build_cursor_filter(since.value, inclusive=True)(last_state.value):
+        reaches_cursor = ordering.build_cursor_filter(since.value, inclusive=True)
+        if last_state.low is not None and reaches_cursor(ordering.unwrap_cursor(last_state.value)):
             self.cursor_group = KeyGroup(last_state.value, None, low=last_state.low, above_cursor=False)
 
         # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
-        if overlap_start is not None and _is_below(overlap_start, self.bound_group.first_value):
-            self.bound_group.low = overlap_start
+        for start in (future_start, late_start):
+            if is_below(start, self.bound_group.first_value):
+                self.bound_group.low = start
 
+        self.columns = columns
+        self._has_late_start = late_start is not None
         self.at_cursor = KeyList()
         self.at_bound = KeyList()
         self.null_cursor = KeyList()
@@ -172,10 +219,10 @@ class BoundaryRows:
         self.groups = [group for group, _ in ends]
         self.has_overlap = any(group.low is not None for group in self.groups)
 
-        # An overlap without `lag` is for times in the future. `narrow_overlap` may need it without its lowest value.
+        # `narrow_overlap` may need an overlap that is only for times in the future without its lowest value.
         self.above_present = KeyList()
         self._future_group = None
-        if not since.lag and has_zone(self.bound_group.low):
+        if not (since.lag or self._has_late_start) and has_zone(self.bound_group.low):
             self._future_group = KeyGroup(bound, None, low=ordering.move_back(self.bound_group.low, -1e-6))
             ends.append((self._future_group, self.above_present))
         self._tests = [(group.build_value_filter(since), group, keys) for group, keys in ends]
@@ -193,7 +240,30 @@ class BoundaryRows:
         """Note a row with a usable value, if it is at the boundary."""
         for has_value, group, keys in self._tests:
             if has_value(value):
-                keys.add(group.identify_row(key, value))
+                keys.add(group.identify_row(key, value), value)
+
+    def note_overlap(self) -> Keys | None:
+        """Return the `ties` for the next run, or None if they are too many."""
+        rows = self.at_bound
+        if not self._has_late_start or self.bound_group.low is None:
+            return rows.compact_keys()
+        if rows.count > min(MAX_KEYS, MAX_DIGESTS * (1 + LATE_ARRIVALS)):
+            return None
+
+        keys = rows.keys
+        if self.columns:
+            # The bound gets no mark. A new row may get that value before the run reads it.
+            unsafe = (None, _mark_value(self.bound_group.value))
+            keys = [*keys, *(mark for mark in rows.list_marks() if mark not in unsafe)]
+        return "".join(map(_hash_key, keys))
+
+    def apply_marks(self, noted: Keys) -> None:
+        """Identify the rows of the last overlap by their marks where their digests are new, as after an edit."""
+        if self.columns and self.cursor_group.low is not None:
+            rows = self.at_cursor
+            is_noted = _build_membership_test(noted)
+            pairs = zip(rows.keys, rows.list_marks(), strict=True)
+            rows.keys = [key if mark is None or is_noted(key) else mark for key, mark in pairs]
 
 
 class BoundaryPlan(NamedTuple):
@@ -247,13 +317,20 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
     low = rows.bound_group.low
     state = BoundaryState(
         value=bound,
-        ties=rows.at_bound.compact_keys(),
+        ties=rows.note_overlap(),
         null_cursor=rows.null_cursor.compact_keys(),
         tie_count=rows.at_bound.count,
         null_cursor_count=rows.null_cursor.count,
         low=low,
         checksum=None if low is None else rows.at_bound.checksum,
+        columns=rows.columns,
     )
+    if last_state.columns not in (
+        "",
+        rows.columns,
+    ):  # all rows have other keys now, so only their number can be compared
+        last_state = replace(last_state, ties=None, checksum=None)
+    rows.apply_marks(last_state.ties or "")
     groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
 
     # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
@@ -265,7 +342,8 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
 
     # If the bound is above the cursor, the run collects exactly the rows that it has noted there.
     # `ties` is None if there are too many rows to note. The ordinary shards then read up to the bound.
-    if state.ties and ordering.build_cursor_filter(since.value, inclusive=since.inclusive)(bound):
+    is_new = ordering.build_cursor_filter(since.value, inclusive=since.inclusive)
+    if state.ties and is_new(ordering.unwrap_cursor(bound)):
         groups.insert(0, KeyGroup(bound, state.ties, low=low, above_cursor=None if low is None else True))
 
     # Rows without a usable cursor value are new unless the last run has noted them.
@@ -304,11 +382,11 @@ def _plan_rows_at_cursor(
 
 def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
     """Check whether the new overlap begins at `low` within the last one. Only the rows from there on must be noted."""
-    return group.low is not None and _is_below(group.low, low) and not _is_below(group.value, low)
+    return group.low is not None and is_below(group.low, low) and not is_below(group.value, low)
 
 
-def _is_below(value: Any, limit: Any) -> bool:
-    return ordering.build_cursor_filter(value)(limit)
+def _mark_value(value: Any) -> Position:
+    return [ordering.to_canonical(to_json_value(value))]
 
 
 def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:

@@ -53,7 +53,7 @@ class HighestValue(NamedTuple):
             return None
         return ordering.pick_higher(since.value, self.present) or EARLIEST_CURSOR
 
-    def find_overlap_start(self, since: Since) -> Any:
+    def find_future_start(self, since: Since) -> Any:
         """Return the lowest value that a new row may have, or None if the run needs no overlap for that."""
         if since.keyed or not (self.is_ahead or self.has_cursor_ahead(since)):
             return None

@@ -11,8 +11,9 @@
     keyless_scan     reads a relation that has no key
     key_lookup       reads the rows that have given keys, for `collect diff` and change streams
     row_filter       leaves out the rows that a range or a cursor does not select
-    incremental      plans an incremental run, with the next two
+    incremental      plans an incremental run, with the next three
     cursor_boundary  finds the upper bound of an incremental run, and the rows at that bound
+    overlap_rows     reads the newest cursor values and keys, in the search for late rows
     horizon          keeps the cursor below the values that open transactions may still commit
     new_columns      looks for the values of a new column below the cursor
     snapshot         takes and holds the snapshot of a full run

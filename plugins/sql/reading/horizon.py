@@ -54,7 +54,6 @@ class OpenWriters:
         self._db = db
         self._sources = sources
         self._blocking: list[OpenTransaction] = []
-        self._hidden: str | None = None
 
     async def wait(self, bounds: Sequence[Any]) -> None:
         """Wait a moment for them to end. `bounds`: the highest cursor values, which were read before this call."""
@@ -72,11 +71,6 @@ class OpenWriters:
                 still_open = {other.id for other in await self._db.reader.find_open_transactions(self._sources)}
                 blocking = [transaction for transaction in blocking if transaction.id in still_open]
         self._blocking = blocking
-
-    async def explain_hidden_transactions(self) -> str:
-        if self._hidden is None:
-            self._hidden = await self._db.reader.explain_hidden_transactions()
-        return self._hidden
 
     async def find_horizon(self, sources: Sequence[str], bound: Any, pending: PendingBound | None) -> Horizon | None:
         """Return the horizon of one stream after `wait`, or None if no transaction can commit a value below `bound`.

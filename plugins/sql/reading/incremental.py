@@ -7,12 +7,13 @@ from typing import Any
 import msgspec
 
 from collect_node._data import ordering
-from collect_node._plugin.notices import as_warning
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since
 from plugins.shared.reading.boundary import BoundaryState
 from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue
+from plugins.shared.reading.overlap import Search, search_late_rows
 from plugins.sql.database import Database
 from plugins.sql.reading.horizon import OpenWriters, PendingBound
+from plugins.sql.reading.overlap_rows import TableSearch
 from plugins.sql.reading.probing import probe_fields, sample_fields
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.shards import UpperBound, plan_incremental_shards
@@ -34,6 +35,8 @@ class IncrementalPlanner:
     request: CollectRequest
     since: Since
     source_state: dict[str, Any]
+    _late_starts: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The result of `search_overlap` for each table."""
 
     async def probe_fields(self, table: Relation) -> Schema:
         """Probe the table, unless an earlier run has. A search of all rows in each run would be slow."""
@@ -54,7 +57,7 @@ class IncrementalPlanner:
 
     def keep_overlap(self, highest: HighestValue) -> Any:
         """Return the value up to which the run reads. An overlap stays at the cursor if the newest rows are gone."""
-        if highest.has_cursor_ahead(self.since) or (self.since.lag and highest.value is not None):
+        if highest.has_cursor_ahead(self.since) or (not self.since.keyed and highest.value is not None):
             return ordering.pick_higher(highest.value, self.since.value)
         return highest.value
 
@@ -72,9 +75,6 @@ class IncrementalPlanner:
         top = self.keep_overlap(highest)
         if top is None:
             return UpperBound(since.value, max_time)
-        # With `lag` no warning is needed: later runs look below the cursor for rows that were committed late.
-        if not since.has_lag and since.value is None:  # warn only in the first run
-            await self._warn_of_hidden_transactions(writers)
 
         pending = msgspec.convert(self.request.source_state.get(PENDING_BOUND_KEY), PendingBound | None)
         settled = self.find_settled_value(highest)
@@ -83,14 +83,15 @@ class IncrementalPlanner:
         if still_pending != pending:
             self.source_state[PENDING_BOUND_KEY] = msgspec.to_builtins(still_pending)
         if horizon is None:
-            return UpperBound(top, max_time, highest.find_cursor_limit(since), highest.find_overlap_start(since))
+            limit = highest.find_cursor_limit(since)
+            return UpperBound(top, max_time, limit, highest.find_future_start(since), present=limit or highest.present)
 
         safe = ordering.pick_higher(since.value, horizon.value)
         if since.keyed:  # rows may come again, so collect them all and hold back only the cursor
             if safe is None:
                 safe = MIN_CURSORS.get(ordering.get_domain(top))
             if safe is not None:
-                return UpperBound(top, max_time, horizon=safe)
+                return UpperBound(top, max_time, horizon=safe, present=safe)
 
         # Open transactions keep the cursor where it is, although there are rows above it.
         is_stuck = safe == since.value and ordering.build_cursor_filter(safe)(top)
@@ -100,22 +101,26 @@ class IncrementalPlanner:
                 f"{list(horizon.processes)}), because these may still commit rows with a lower {since.field!r}",
                 recurring=True,
             )
-        return UpperBound(safe, max_time, overlap_start=ordering.move_back(horizon.value, since.lag), is_held=True)
+        start = ordering.move_back(horizon.value, since.lag)
+        return UpperBound(safe, max_time, future_start=start, is_held=True, present=safe)
 
-    async def _warn_of_hidden_transactions(self, writers: OpenWriters) -> None:
-        if reason := await writers.explain_hidden_transactions():
-            self.plugin.report(
-                as_warning(
-                    f"later runs can miss a row that is committed after one with a higher {self.since.field!r}, "
-                    "because "
-                    f'{reason}; set incremental.lag to the duration of your longest transaction, such as "5m"'
-                )
+    def search_overlap(self, table: Relation, bound: UpperBound) -> TableSearch:
+        """Return the search for the late rows of one table. The caller runs it, together with those of other tables."""
+        key = table.columns if table.keyless else [column.name for column in table.key]
+
+        def keep_result() -> Search[None]:
+            self._late_starts[table.name] = yield from search_late_rows(
+                self.plugin, self.request, self.source_state, table=table.name, key=key, high=bound.present
             )
+
+        return TableSearch(table, table.get_column(self.since.field), keep_result())
 
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
         """Return the shards of one table. `splits`: cut many rows into ranges of the key."""
         last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
-        plans, boundary = await plan_incremental_shards(self.db, table, self.request, bound, last, splits=splits)
+        plans, boundary = await plan_incremental_shards(
+            self.db, table, self.request, bound, last, late_start=self._late_starts.get(table.name), splits=splits
+        )
         if boundary.state != last:
             self.source_state[table.name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(table.name, self.since.field):

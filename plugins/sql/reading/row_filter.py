@@ -79,7 +79,8 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     this value are in another shard. `max_time`: times at or after this are unusable; "": no limit.
     `null_cursors_apart`: the rows without a usable value are in another shard. `group`: only these rows. `horizon`: the
     cursor must not rise above this value, although the run collects higher ones. `recheck`: `until` is computed, so the
-    database may round it to the type of the column, and the reader compares each row with it.
+    database may round it to the type of the column, and the reader compares each row with it. `start`: the shard
+    begins at this value instead of the cursor, to collect late rows.
     """
 
     by: Literal["key", "field", "odd"] = "key"
@@ -91,6 +92,7 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     group: KeyGroup | None = None
     horizon: Any = None
     recheck: bool = False
+    start: Any = None
 
 
 class FilterResult(NamedTuple):

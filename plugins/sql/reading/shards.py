@@ -24,7 +24,9 @@ from msgspec.structs import replace
 from collect_node._data import ordering
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.shared.reading.overlap import move_cursor_to
 from plugins.shared.reading.selection import slice_range
+from plugins.shared.reading.snapshots import hash_columns
 from plugins.sql.database import TIME_KINDS, Column, Database, Row, SqlCondition, join_and, join_or
 from plugins.sql.reading.cursor_boundary import find_boundary_rows, narrow_to_group
 from plugins.sql.reading.keyless_scan import SnapshotScan
@@ -53,20 +55,22 @@ MIN_INTEGER_KEY = -(2**63)
 class UpperBound(NamedTuple):
     """Where an incremental run ends. `value`: the highest cursor value to collect, if any.
 
-    `overlap_start`: see `BoundaryRows`. `is_held`: open transactions may still commit rows into the last overlap, so
-    that overlap stays, apart from its rows below `overlap_start`. Others: see `ShardSpan`.
+    `future_start`: see `BoundaryRows`. `is_held`: open transactions may still commit rows into the last overlap, so
+    that overlap stays, apart from its rows below `future_start`. `present`: the value below which late rows are
+    expected. Others: see `ShardSpan`.
     """
 
     value: Any
     max_time: str
     horizon: Any = None
-    overlap_start: Any = None
+    future_start: Any = None
     is_held: bool = False
+    present: Any = None
 
-    def find_overlap_start(self, last_state: BoundaryState) -> Any:
+    def find_future_start(self, last_state: BoundaryState) -> Any:
         if not self.is_held:
-            return self.overlap_start
-        return None if last_state.low is None else ordering.pick_higher(last_state.low, self.overlap_start)
+            return self.future_start
+        return None if last_state.low is None else ordering.pick_higher(last_state.low, self.future_start)
 
 
 async def has_irregular_key(db: Database, relation: Relation) -> bool:
@@ -118,9 +122,13 @@ async def plan_incremental_shards(
     bound: UpperBound,
     last_state: BoundaryState,
     *,
+    late_start: Any,
     splits: bool,
 ) -> tuple[list[ShardPlan], BoundaryPlan]:
-    """Return the shards of an incremental run. Their keys hold only flags. `last_state`: that of the previous run."""
+    """Return the shards of an incremental run. Their keys hold only flags.
+
+    `last_state`: that of the previous run. `late_start`: where the search for late rows says to begin, or None.
+    """
     since = request.since
     assert since is not None
     column = relation.get_column(since.field)
@@ -128,7 +136,14 @@ async def plan_incremental_shards(
     # Unless the sinks deduplicate by a key, the rows at the boundary must be collected exactly once.
     boundary = BoundaryPlan(BoundaryState(), [])
     if not since.keyed:
-        rows = BoundaryRows(since, bound.value, last_state, bound.find_overlap_start(last_state))
+        rows = BoundaryRows(
+            since,
+            bound.value,
+            last_state,
+            future_start=bound.find_future_start(last_state),
+            late_start=late_start,
+            columns=hash_columns(list(relation.columns)) if relation.keyless else "",
+        )
         await find_boundary_rows(db, relation, request, rows, bound.max_time)
         # The position of a keyless row is a digest of its values, which equal rows share.
         if relation.keyless:
@@ -145,6 +160,7 @@ async def plan_incremental_shards(
         null_cursors_apart=boundary.state.null_cursor is not None,
         horizon=bound.horizon,
         recheck=boundary.end != boundary.state.value,
+        start=late_start if since.keyed else None,
     )
 
     needs_full_scan = since.value is None or bound.value is None or _choose_order(relation, column) == "key"
@@ -233,6 +249,8 @@ def prepare_scan(
         return create_scan(db, relation, relation.order), shard.end, None
 
     span = msgspec.convert(shard.end, ShardSpan)
+    request = move_cursor_to(request, span.start)
+    context = replace(context, request=request)
     column = relation.get_column(selector.field)
     native = is_natively_ordered(column)
     row_filter = RowFilter(context, column if native else None, span)
@@ -250,15 +268,16 @@ def prepare_scan(
 
 
 def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
-    is_member = group.build_key_filter()
+    is_member = group.build_key_filter(keyless=relation.keyless)
     number_row = _build_numbering()
     index = list(relation.columns).index(column.name)
 
     def is_in_group(key: Position, row: Row) -> bool:
         value = None if group.low is None else row[index]
         if value is not None:
-            key = group.identify_row(key, value if column.to_json is None else column.to_json(value))
-        return is_member(number_row(key) if relation.keyless else key)
+            value = value if column.to_json is None else column.to_json(value)
+            key = group.identify_row(key, value)
+        return is_member(number_row(key) if relation.keyless else key, value)
 
     return is_in_group
 

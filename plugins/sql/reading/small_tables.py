@@ -30,6 +30,7 @@ from plugins.sql.reading.cursor_boundary import find_max_value, find_native_maxi
 from plugins.sql.reading.horizon import OpenWriters
 from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.new_columns import find_backfilled_columns
+from plugins.sql.reading.overlap_rows import run_searches
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
@@ -198,6 +199,11 @@ class SmallTableReader:
                 )
 
             async with self.db.combine_statements():
+                searches = [
+                    planner.search_overlap(tables[name].order_rows(), bounds[name])
+                    for name, planner in planners.items()
+                ]
+                await run_searches(self.db, searches)
                 for name, planner in planners.items():
                     tables[name].shards = await planner.plan_shards(
                         tables[name].order_rows(), bounds[name], splits=False

@@ -83,6 +83,7 @@ from plugins.sql.reading.horizon import OpenWriters
 from plugins.sql.reading.incremental import IncrementalPlanner
 from plugins.sql.reading.key_lookup import count_rows, read_selection, split_integer_key
 from plugins.sql.reading.new_columns import find_backfilled_columns
+from plugins.sql.reading.overlap_rows import run_searches
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
@@ -350,6 +351,8 @@ class SqlSource(
         combined = self._combines_tables(request)
         db = await self._ensure_connected()
         since = request.since
+        if combined:  # they share the room for the rows that a run notes
+            request = msgspec.structs.replace(request, hints={**request.hints, "incremental_streams": len(relations)})
         planner = IncrementalPlanner(self.context, db, request, since, self.source_state) if since else None
 
         if combined:
@@ -378,6 +381,7 @@ class SqlSource(
 
             adapted = table.adapt_order(irregular=irregular, index_order=index_order)
             if planner and bound:
+                await run_searches(db, [planner.search_overlap(adapted, bound)])
                 shards: Sequence[ShardPlan] = await planner.plan_shards(adapted, bound)
             else:
                 shards = await self._plan_relation(adapted, request, len(relations))
