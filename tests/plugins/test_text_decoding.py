@@ -93,6 +93,16 @@ def test_a_cut_character_does_not_change_the_guess(label: str | None) -> None:
     assert (text.data.decode(), text.replaced) == (f'["{JAPANESE}", "\ufffd"]', 1)
 
 
+@pytest.mark.parametrize(
+    ("text", "codec"),
+    [("José", "cp1252"), ("Müller", "cp1252"), ("5 °C", "cp1252"), ("Zmień", "cp1250"), ("Kullanıcı", "cp1254")],  # noqa: RUF001 -- Turkish
+)
+def test_one_special_character_is_read_in_its_latin_encoding(text, codec):
+    decoded = decode_text(text.encode(codec))
+    assert decoded.data.decode() == text
+    assert decoded.guess
+
+
 async def test_invalid_bytes_are_counted_in_every_run(reader: Reader) -> None:
     body = write_document("json", RUSSIAN + "#", "utf-8").replace(b"#", b"\xff")
     for _ in range(2):

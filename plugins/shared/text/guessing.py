@@ -15,6 +15,8 @@ _USUAL_NAMES = {"big5hkscs": "big5", "euc_jis_2004": "euc-jp", "iso8859-2": "iso
 """The names that messages use, by those of chardet."""
 _WESTERN_WEIGHT = 1.6
 """Windows-1252 is the most common candidate. Without a weight, a list of Western names often passes as Windows-1250."""
+_WESTERN_WEIGHT_OF_ONE_CHARACTER = 2.5
+"""A single special character says less against it. With a lower weight, "José" passes as Windows-1250."""
 _BYTES_PER_INVALID = 10
 """A text with more invalid bytes than one in so many is not damaged, but has another encoding."""
 _CONTEXT = rb'[^\0-\x1f"<>\x80-\xff]{0,40}+'
@@ -132,27 +134,37 @@ def _is_mostly_utf8(sample: bytes) -> bool:
 
 
 def _guess_legacy_encoding(sample: bytes) -> str:
-    # One special character shows no language: the "à" of "Voyage à Paris" is a Russian word too.
+    # One special character shows no alphabet: the "à" of "Voyage à Paris" is a Russian word too.
     if len({byte for byte in sample if byte > 0x7F}) == 1:
-        return WESTERN
+        scores = _score_encodings(sample, _LATIN, _WESTERN_WEIGHT_OF_ONE_CHARACTER)
+    else:
+        scores = _score_encodings(sample) | _score_damaged_text(sample)
+    return max(scores, key=scores.__getitem__, default="")
 
-    scores = _score_encodings(sample)
-    if WESTERN in scores:
-        scores[WESTERN] *= _WESTERN_WEIGHT
 
-    # chardet rules an encoding out for a single invalid byte, as in a title that was cut within a character.
+def _score_damaged_text(sample: bytes) -> dict[str, float]:
+    """Score the East Asian encodings in which a few bytes are invalid, as in a title that was cut within a character.
+
+    chardet rules an encoding out for a single invalid byte, so it gets the sample without them.
+    """
+    scores = {}
     for encoding in _EAST_ASIAN:
         valid = sample.decode(encoding, "ignore").encode(encoding)
         if 0 < _BYTES_PER_INVALID * (len(sample) - len(valid)) <= len(sample):
             scores[encoding] = _score_encodings(valid).get(encoding, 0.0)
-    return max(scores, key=scores.__getitem__, default="")
+    return scores
 
 
-def _score_encodings(sample: bytes) -> dict[str, float]:
-    """Return the confidence of chardet in each candidate that can decode the sample."""
+def _score_encodings(
+    sample: bytes, candidates: Sequence[str] = _CANDIDATES, western_weight: float = _WESTERN_WEIGHT
+) -> dict[str, float]:
+    """Return the weighted confidence of chardet in each candidate that can decode the sample."""
     import chardet
 
     results = chardet.detect_all(
-        sample, ignore_threshold=True, include_encodings=_CANDIDATES, compat_names=False, no_match_encoding=None
+        sample, ignore_threshold=True, include_encodings=candidates, compat_names=False, no_match_encoding=None
     )
-    return {_USUAL_NAMES.get(name, name): each["confidence"] for each in results if (name := each["encoding"])}
+    scores = {_USUAL_NAMES.get(name, name): each["confidence"] for each in results if (name := each["encoding"])}
+    if WESTERN in scores:
+        scores[WESTERN] *= western_weight
+    return scores
