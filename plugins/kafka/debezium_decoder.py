@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from collect_node._data import times
 from collect_node._data.exact_json import from_json
@@ -201,7 +202,7 @@ class DebeziumDecoder:
     def __init__(self, registry: SchemaRegistry, placeholder: str = names.UNAVAILABLE) -> None:
         self._registry = registry
         self._placeholder = placeholder
-        self._formats: dict[bytes, _Format] = {}
+        self._formats = FIFOCache[bytes, _Format](MAX_SCHEMAS)
         """The start of a message, which holds or names its schema -> its format."""
         self._last = dict.fromkeys(("key", "value"), b"\xff")
         """The start of the last key and of the last value. Most messages have the same."""
@@ -351,8 +352,6 @@ class DebeziumDecoder:
             body = bytes(document.payload)
 
         if start not in self._formats:
-            if len(self._formats) >= MAX_SCHEMAS:
-                self._formats.clear()
             self._formats[start] = await self._create_format(start)
         self._last[side] = start
         return self._formats[start], body
