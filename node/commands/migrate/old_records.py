@@ -8,28 +8,40 @@ from node.commands.migrate.databases.record import RECORD_FORMAT, MigrationRecor
 from node.commands.migrate.endpoints import Endpoints
 from node.commands.migrate.structure.plan import Finding
 from node.commands.migrate.time_zones import describe_zone_changes, find_zone_changes, plan_time_zone
+from node.commands.terminal.status_line import print_event
 from node.execution.pipeline.task_identity import decode_identity
 from plugins.sql.state_place import locate_state
 from plugins.sql.writing.state import IDENTITIES
 from plugins.sql.writing.table_states import StoredStates
 
 
-async def adopt_time_zone(endpoints: Endpoints, record: MigrationRecord, zone: str) -> list[str]:
-    """Continue the migration in `zone`. Returns the tables that may have rows in another zone."""
+async def adopt_time_zone(endpoints: Endpoints, record: MigrationRecord, zone: str) -> None:
+    """Give `zone` to a migration that has none. The tables that may have rows in another zone become stale."""
+    if record.time_zone:
+        return
     used = await _read_used_zones(endpoints, record)
     changes = await plan_time_zone(endpoints, record.plan, zone, used["gained"] | used["lost"])
     if not changes and zone == UTC:
-        return []  # nothing depends on the zone, and stating it would start the copies over
+        return  # nothing depends on the zone, and stating it would start the copies over
 
     record.time_zone = zone
     record.format = RECORD_FORMAT
 
     # The earlier version has applied each `Conversion` in UTC, whatever zone its copies had.
-    return sorted({change.table for change in changes if zone != UTC or used[change.direction]})
+    tables = sorted({change.table for change in changes if zone != UTC or used[change.direction]})
+    if tables and record.step != "prepare":
+        print_event(
+            f"An earlier version began this migration, and may have converted times in another zone than {zone}. "
+            f"These tables must be loaded again, in {zone}: {', '.join(tables)}. --data-timezone states the zone."
+        )
+        record.stale = sorted({*record.stale, *record.unloaded, *tables})
+        record.upserted = []
 
 
 async def describe_used_zones(endpoints: Endpoints, record: MigrationRecord) -> list[Finding]:
-    """Return the notes that the verdict of an earlier version lacks."""
+    """Return the notes that the verdict of an earlier version lacks. A record that names its zone needs none."""
+    if record.time_zone:
+        return []
     used = await _read_used_zones(endpoints, record)
     if not any(used.values()):
         return []

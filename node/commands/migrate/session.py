@@ -174,7 +174,7 @@ class MigrationSession:
         deadline = time.monotonic() + LOCK_SECONDS
         record = await self._read_record()
         earlier = record.report if record else None
-        if record is not None and not record.time_zone and (self._arguments.cut_over or record.step == "clean up"):
+        if record is not None and (self._arguments.cut_over or record.step == "clean up"):
             self._zone_notes = await describe_used_zones(self._endpoints, record)
 
         has_asked = False
@@ -225,7 +225,7 @@ class MigrationSession:
             print_event(f"This is the plan of an unfinished migration, whose next step is: {record.step}.")
             record.accept += self._arguments.accept
             if record.step != "clean up":
-                await self._ensure_time_zone(record)
+                await adopt_time_zone(self._endpoints, record, self._arguments.data_timezone or UTC)
         record = record or await plan_migration(self._endpoints, self._arguments)
         self._report_plan(record)
         if (file := self._arguments.script) is not None:
@@ -313,7 +313,7 @@ class MigrationSession:
 
         record.accept = list(dict.fromkeys([*record.accept, *arguments.accept]))
         advance_sink_sequences(self._records.db, record.plan, arguments.advance_sequence)
-        await self._ensure_time_zone(record)
+        await adopt_time_zone(self._endpoints, record, self._arguments.data_timezone or UTC)
         if record.stale:
             self._plan_reload(record)
         record.report = None
@@ -328,20 +328,6 @@ class MigrationSession:
         else:
             await self._hand_over_verdict()
             self._explain_next_steps()
-
-    async def _ensure_time_zone(self, record: MigrationRecord) -> None:
-        """Give a zone to a migration that has none. The tables that may have another one become stale."""
-        if record.time_zone:
-            return
-        zone = self._arguments.data_timezone or UTC
-        tables = await adopt_time_zone(self._endpoints, record, zone)
-        if tables and record.step != "prepare":
-            print_event(
-                f"An earlier version began this migration, and may have converted times in another zone than {zone}. "
-                f"These tables must be loaded again, in {zone}: {', '.join(tables)}. --data-timezone states the zone."
-            )
-            record.stale = sorted({*record.stale, *record.unloaded, *tables})
-            record.upserted = []
 
     def _plan_reload(self, record: MigrationRecord) -> None:
         """Let the migration load its stale tables again.
