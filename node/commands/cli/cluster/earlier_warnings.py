@@ -13,7 +13,7 @@ from collect_node import AsyncClient
 from collect_node._plugin import outcomes
 from collect_node._plugin.notices import Notice
 from collect_node.schema.cluster import Diagnosis
-from collect_node.schema.spec import Expectations
+from collect_node.schema.spec import Expectations, TaskSpec
 from collect_node.schema.tasks import Task
 
 CHECK = "upgrade"
@@ -74,7 +74,7 @@ async def fetch_affected_tasks(client: AsyncClient) -> list[Diagnosis]:
 def diagnose_task(task: Task) -> Iterator[Diagnosis]:
     label = f"task {task.name or task.id}"
     for stream in task.streams:
-        if _REPEATED_TABLE in stream.warnings:
+        if _REPEATED_TABLE in stream.warnings and _refuses_repeated_table(task, stream.name):
             yield Diagnosis(
                 check=CHECK,
                 state="warning",
@@ -94,6 +94,23 @@ def diagnose_task(task: Task) -> Iterator[Diagnosis]:
                 what=f"{label} may {outcome} from now on, because its last run has warned: {warning}",
                 remedy=f"remove the cause. To accept it, {rules.suggest_dismissal(notice.kind)}",
             )
+
+
+def _refuses_repeated_table(task: Task, name: str) -> bool:
+    """Check whether this version stops at the table. Version 3.5.0 has warned even if the user has stated a mode."""
+    # The other commands of this folder need none of these imports.
+    from collect_node.plugin import Permanent
+    from node.spec import streams
+    from state.facts import StreamPlan
+
+    spec = msgspec.convert(task.spec, TaskSpec)
+    if streams.merge_stream_rules(spec, name).mode:
+        return False
+    try:
+        streams.refuse_repeated_rows(spec, StreamPlan(name=name, warnings=(streams.REPEATED_ROWS,)))
+    except Permanent:
+        return True
+    return False
 
 
 def _match_warnings(warnings: Iterable[str]) -> dict[Notice, str]:
