@@ -1,64 +1,21 @@
 """One real node: a new task takes the table or folder of a deleted task, and of no other."""
 
-import dataclasses
 import shutil
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from collect_node import AsyncClient, Unconfirmed
+from collect_node import Unconfirmed
+from tests.integration.one_row_shop import ALL_TABLES, TABLE, Shop, shop
 from tests.plugins.databases import query_sqlite
-from tests.plugins.sample_data import read_published_jsonl
 from tests.plugins.shared.tables.stores import STORES
-from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
+
+__all__ = ["shop"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-TABLE = {"plugin": "sql", "url": "sqlite:out.db", "table": "t"}
 FOLDER = {"plugin": "jsonl", "path": "out"}
 INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "id"}}
-ALL_TABLES: dict[str, Any] = {"source": {"plugin": "sql", "url": "sqlite:in.db"}}
-
-
-@dataclasses.dataclass
-class Shop:
-    """A source with one row. Methods that run a task return its error; "" if it has succeeded."""
-
-    mesh: Mesh
-    client: AsyncClient
-
-    def set_row(self, key: int) -> None:
-        script = f"CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY); DELETE FROM t; INSERT INTO t VALUES ({key})"
-        query_sqlite(self.mesh.root / "in.db", script)
-
-    def read_keys(self, sink: dict[str, Any]) -> list[int]:
-        if sink["plugin"] == "jsonl":
-            return sorted(row["id"] for row in read_published_jsonl(self.mesh.root / "out"))
-        return [key for (key,) in query_sqlite(self.mesh.root / "out.db", "SELECT id FROM t ORDER BY id")]
-
-    async def submit(self, name: str, sink: dict[str, Any], **fields: Any) -> str:
-        source = ALL_TABLES["source"] | {"table": "t"}
-        task = await submit_task(self.mesh.nodes[0], {"name": name, "source": source, "sink": sink} | fields)
-        return await self._wait(task.id)
-
-    async def run(self, name: str, *, yes: bool = False, **options: Any) -> str:
-        return await self._wait((await self.client.control_task(name, "run", options, yes=yes)).id)
-
-    async def _wait(self, task_id: str) -> str:
-        task = await wait_for_end(self.mesh.nodes[0], task_id)
-        return "" if task.state == "succeeded" else str(task.last_error)
-
-
-@pytest.fixture
-async def shop(tmp_path: Path) -> AsyncIterator[Shop]:
-    mesh = Mesh(tmp_path, ["a"])
-    mesh.config.write_text(f'{mesh.config.read_text()}[network]\nallow = ["127.0.0.1"]\n')
-    async with mesh, mesh.nodes[0].open_client() as client:
-        shop = Shop(mesh, client)
-        shop.set_row(1)
-        yield shop
 
 
 @pytest.mark.parametrize(
@@ -138,18 +95,6 @@ async def test_a_collection_is_taken_over(shop: Shop, request: pytest.FixtureReq
     assert "task old, which was deleted" in await shop.submit("new", sink)
     assert await shop.run("new", full_refresh=True, yes=True) == ""
     assert [row["id"] for row in store.read_table("t")] == [2]
-
-
-async def test_the_refusal_of_a_sink_has_the_name_that_the_mesh_knows(shop: Shop) -> None:
-    assert await shop.submit("old", TABLE | {"mode": "append"}) == ""
-    assert await shop.submit("new", TABLE | {"mode": "append"}) == ""
-    as_in_3_1 = "UPDATE _collect_identities SET identity = json_remove(identity, '$.name')"
-    query_sqlite(shop.mesh.root / "out.db", as_in_3_1)
-
-    task = await shop.client.get_task("new")
-    await shop.client.replace_task("new", task.spec | {"sink": TABLE | {"mode": "replace"}}, yes=True)
-    await wait_for_end(shop.mesh.nodes[0], task.id)
-    assert "belongs to task old;" in await shop.run("new", yes=True)
 
 
 async def test_verify_names_the_task_that_has_taken_a_folder(shop: Shop) -> None:

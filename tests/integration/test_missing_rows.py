@@ -6,27 +6,10 @@ import itertools
 
 import pytest
 
-from collect_node import Unconfirmed
+from tests.integration.deleting_tasks import read_numbers, submit_task
 from tests.integration.repeated_runs import Job, job, node, root, run_sqlite  # noqa: F401 -- fixtures
-from tests.plugins.databases import ScratchDatabase
 
 pytestmark = pytest.mark.slow
-
-
-async def submit_task(job: Job, server: str, rows: int) -> ScratchDatabase:
-    shop = ScratchDatabase(server)
-    shop.run(
-        "CREATE TABLE t (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), n int)",
-        f"INSERT INTO t (n) SELECT generate_series(1, {rows})",
-    )
-    sink = {"plugin": "sql", "path": f"{job.name}.db", "table": "t", "mode": "upsert", "on_delete": "delete"}
-    source = {"plugin": "sql", "url": shop.url, "table": "t"}
-    await job.submit(source, sink, mode="incremental", incremental={"field": "n"})
-    return shop
-
-
-def read_numbers(job: Job) -> list[int]:
-    return run_sqlite(job.root / f"{job.name}.db", "SELECT n FROM t ORDER BY n")
 
 
 async def test_rows_that_are_inserted_meanwhile_stay(job: Job, postgresql: str) -> None:
@@ -58,19 +41,3 @@ async def test_an_incomplete_source_costs_no_rows_silently(job: Job, postgresql:
     assert not (await job.run()).warnings
     await job.run(reload=True)
     assert read_numbers(job) == list(range(1, 101))
-
-
-async def test_the_history_of_an_older_version_needs_a_confirmed_reload(job: Job, postgresql: str) -> None:
-    shop = await submit_task(job, postgresql, 3)
-    forget = "UPDATE _collect_identities SET identity = json_remove(identity, '$.provenance')"
-    run_sqlite(job.root / f"{job.name}.db", forget)
-    shop.run("DELETE FROM t WHERE n = 1")
-    held = await job.run()
-    assert (held.state, "may be a history" in str(held.error)) == ("partial", True)
-    with pytest.raises(Unconfirmed):
-        await job.run(reload=True)
-    assert read_numbers(job) == [1, 2, 3]
-
-    await job.client.control_task(job.name, "run", {"reload": True}, yes=True)
-    assert not (await job.run(queue=True)).warnings
-    assert read_numbers(job) == [2, 3]

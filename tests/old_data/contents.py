@@ -10,13 +10,21 @@
 
 Both roots are shared, so that a node recognises them at any path. A copy knows its files only by their absolute paths,
 so it must see the archive at `MOUNT_POINT`.
+
+A form that only some releases store has a small archive of its own in `FORMS`, with some of the folders above:
+
+    hidden-cursor    a copy whose transform drops its cursor column
+    repeated-table   a node whose two tasks send a table without a cursor to a webhook. One states the mode `append`
 """
 
 import contextlib
 import sqlite3
 from pathlib import Path
 
+from tests.tools.wheel import run_command
+
 ARCHIVES = Path(__file__).with_name("archives")
+FORMS = ARCHIVES / "forms"
 MOUNT_POINT = Path("/srv")
 """Where the data was written, in a mount namespace of its own."""
 
@@ -37,6 +45,7 @@ COPIES = {
     "file": ("shop.db", "orders.csv", "--table", "orders"),
 }
 """The arguments of each `collect copy`. They name its state folder, so they must never change."""
+HIDING_COPY = ("shop.db", "orders/", *INCREMENTAL_COPY, "--set", 'transform=[{"plugin": "fields", "drop": ["id"]}]')
 
 
 def write_config(folder: Path, name: str, more: str = "") -> Path:
@@ -45,6 +54,11 @@ def write_config(folder: Path, name: str, more: str = "") -> Path:
     root = f'[roots.default]\npath = "{name}-files"\nshared = true\n'
     config.write_text(f'{root}[state]\nretention = "36500d"\n[resources]\nworkers = 1\n{more}')
     return config
+
+
+def unpack_archive(archive: Path, folder: Path) -> Path:
+    run_command("tar", "--extract", "--no-same-owner", "--file", archive, cwd=folder)
+    return folder
 
 
 def run_sql(database: Path, statement: str) -> list[tuple]:

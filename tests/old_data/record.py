@@ -1,5 +1,7 @@
 """`make old-data REVISION=...`: lets the code of a release write the archive that `contents` describes. It needs root.
 
+With `FORM=...`, the release writes only that form of `FORM_RECORDERS`.
+
 The release runs in namespaces of its own, with a made-up host name and machine id, an empty `MOUNT_POINT`, and only a
 loopback interface. So the archive tells nothing about this host, not even in its encrypted files.
 """
@@ -14,6 +16,8 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from tests.old_data.contents import (
@@ -22,6 +26,8 @@ from tests.old_data.contents import (
     COPIED_IDS,
     COPIES,
     FINISHED_ITEMS,
+    FORMS,
+    HIDING_COPY,
     MOUNT_POINT,
     OPEN_ITEMS,
     add_orders,
@@ -213,35 +219,72 @@ def record_nodes(version: tuple[int, ...]) -> None:
     stop_node(site)
 
 
-def record_copies() -> None:
+def record_copies(*copies: tuple[str, ...]) -> None:
     folder = MOUNT_POINT / "copy"
     folder.mkdir()
     add_orders(folder, COPIED_IDS)
-    for arguments in COPIES.values():
+    for arguments in copies:
         run_command(PROGRAMS / "collect", "copy", *arguments, cwd=folder, XDG_STATE_HOME=str(folder / "state"))
 
 
-def record_archive() -> None:
-    """Let the release in `PROGRAMS` write its data, and pack that. Runs in the namespaces."""
+def record_hidden_cursor() -> tuple[str, ...]:
+    record_copies(HIDING_COPY)
+    return ("copy",)
+
+
+class Webhook(BaseHTTPRequestHandler):
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(204)
+        self.end_headers()
+
+
+def record_repeated_table() -> tuple[str, ...]:
+    MAIN_FILES.mkdir()
+    add_orders(MAIN_FILES, COPIED_IDS)
+    run_sql(MAIN_FILES / "shop.db", "CREATE TABLE tags AS SELECT 'new' AS name")
+
+    webhook = ThreadingHTTPServer(("127.0.0.1", 0), Webhook)
+    threading.Thread(target=webhook.serve_forever, daemon=True).start()
+    sink = {"plugin": "http", "url": f"http://127.0.0.1:{webhook.server_port}/{{stream}}"}
+    spec = {**INCREMENTAL, "source": {"plugin": "sql", "url": "sqlite:shop.db"}, "sink": sink}
+
+    main = start_node("main", '[network]\nallow = ["127.0.0.1"]\n')
+    submit_task(main, spec | {"name": "unstated"}, "--wait")
+    submit_task(main, spec | {"name": "stated", "streams": {"tags": {"mode": "append"}}}, "--wait")
+    stop_node(main)
+    return ("main", "main-files")
+
+
+FORM_RECORDERS = {"hidden-cursor": record_hidden_cursor, "repeated-table": record_repeated_table}
+"""Each returns the folders that it has filled."""
+
+
+def record_archive(form: str = "") -> None:
+    """Let the release in `PROGRAMS` write its data or one form, and pack that. Runs in the namespaces."""
     os.chdir(MOUNT_POINT)
     version = run_command(PROGRAMS / "collect-node", "--version", cwd=MOUNT_POINT).split()[1]
-    archive = ARCHIVES / f"{version}.tar.gz"
+    archive = FORMS / f"{form}-{version}.tar.gz" if form else ARCHIVES / f"{version}.tar.gz"
     if archive.exists():
         sys.exit(f"{archive} exists already; an archive is written only once")
 
-    record_nodes(tuple(map(int, version.split("."))))
-    record_copies()
+    if form:
+        members = FORM_RECORDERS[form]()
+    else:
+        record_nodes(tuple(map(int, version.split("."))))
+        record_copies(*COPIES.values())
+        members = MEMBERS
 
     # The format `posix` keeps the nanoseconds by which a copy recognises its file.
     options = ("--format=posix", "--pax-option=delete=atime,delete=ctime", "--numeric-owner", "--sort=name")
-    run_command("tar", "--create", "--gzip", *options, "--file", archive, *MEMBERS, cwd=MOUNT_POINT)
+    run_command("tar", "--create", "--gzip", *options, "--file", archive, *members, cwd=MOUNT_POINT)
     print(f"{archive}: {archive.stat().st_size:,} bytes")
 
 
-def record_in_namespaces(release: Path) -> None:
+def record_in_namespaces(release: Path, form: str = "") -> None:
     """Run `record_archive` with the environment `release`. Its nodes end with the namespace of its processes."""
     unshare = ("unshare", "--mount", "--uts", "--net", "--pid", "--kill-child", "--mount-proc")
-    record = (sys.executable, "-c", "from tests.old_data.record import record_archive; record_archive()")
+    record = (sys.executable, "-c", f"from tests.old_data.record import record_archive; record_archive({form!r})")
     subprocess.run([*unshare, "sh", "-ec", ISOLATE, release, *record], cwd=SOURCE, check=True)
 
 
@@ -249,4 +292,4 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
         scratch = Path(temporary)
         install_wheel(unpack_release(sys.argv[1], scratch), scratch / "release")
-        record_in_namespaces(scratch / "release")
+        record_in_namespaces(scratch / "release", *sys.argv[2:])

@@ -13,17 +13,21 @@ from pathlib import Path
 import duckdb
 import pytest
 
+from node.commands.cli.cluster.earlier_warnings import fetch_affected_tasks
 from tests.old_data.contents import (
     ARCHIVES,
     BUFFERED_IDS,
     COPIED_IDS,
     COPIES,
     FINISHED_ITEMS,
+    FORMS,
+    HIDING_COPY,
     MOUNT_POINT,
     OPEN_ITEMS,
     add_orders,
     list_orders,
     run_sql,
+    unpack_archive,
     write_config,
 )
 from tests.scenarios.mesh import LAN_SETUP, Node, wait_until
@@ -49,8 +53,7 @@ def release(request):
 @pytest.fixture
 def folder(tmp_path, release):
     """The unpacked archive."""
-    run_command("tar", "--extract", "--no-same-owner", "--file", ARCHIVES / f"{release}.tar.gz", cwd=tmp_path)
-    return tmp_path
+    return unpack_archive(ARCHIVES / f"{release}.tar.gz", tmp_path)
 
 
 @contextlib.asynccontextmanager
@@ -68,6 +71,13 @@ async def run_node(folder, name, config="", *flags):
 
 def run_main_node(folder, name="main", sites_port=None):
     return run_node(folder, name, f'[sites]\nbind = "127.0.0.1:{sites_port or reserve_ports(1)}"\n')
+
+
+def run_mounted_copy(folder, *arguments):
+    """Run `collect copy` with the archive at the path at which it was written. Return the standard output."""
+    script = f'mount --bind "$0" {MOUNT_POINT} && cd {MOUNT_POINT}/copy && exec "$@"'
+    command = ("unshare", "--mount", "sh", "-c", script, folder, COLLECT, "copy")
+    return run_command(*command, *arguments, cwd=folder, XDG_STATE_HOME=str(MOUNT_POINT / "copy/state"))
 
 
 def change_orders(folder):
@@ -226,14 +236,35 @@ def test_copies_continue_with_their_state_folder(folder):
     files = folder / "copy"
     change_orders(files)
 
-    script = f'mount --bind "$0" {MOUNT_POINT} && cd {MOUNT_POINT}/copy && exec "$@"'
-    command = ("unshare", "--mount", "sh", "-c", script, folder, COLLECT, "copy")
-    state = str(MOUNT_POINT / "copy/state")
-    printed = {
-        name: run_command(*command, *arguments, cwd=folder, XDG_STATE_HOME=state) for name, arguments in COPIES.items()
-    }
+    printed = {name: run_mounted_copy(folder, *arguments) for name, arguments in COPIES.items()}
 
     assert read_sqlite_orders(files) == CONTINUED_ORDERS
     assert read_file_orders(files / "orders/orders/*.parquet") == CONTINUED_ORDERS
     assert [tuple(json.loads(line).values()) for line in printed["stdout"].splitlines()] == list_orders(NEW_IDS)
     assert read_file_orders(files / "orders.csv") == run_sql(files / "shop.db", "SELECT * FROM orders ORDER BY id")
+
+
+@needs_mounts
+@pytest.mark.root
+def test_a_copy_that_hides_its_cursor_warns_once_of_its_plain_checkpoints(tmp_path):
+    files = unpack_archive(FORMS / "hidden-cursor-3.0.0.tar.gz", tmp_path) / "copy"
+    change_orders(files)
+
+    first, second = (json.loads(run_mounted_copy(tmp_path, *HIDING_COPY, "-o", "json")) for _ in range(2))
+
+    (warning,) = first["warnings"]
+    assert re.search(r"not encrypted.*--full-refresh", warning)
+    assert not second.get("warnings")
+    with duckdb.connect() as database:
+        notes = database.execute(f"SELECT note FROM '{files}/orders/orders/*.parquet'").fetchall()
+    assert sorted(notes) == sorted((note,) for _, note in CONTINUED_ORDERS)
+
+
+async def test_the_doctor_lists_a_task_whose_warning_has_become_a_doubt(tmp_path):
+    """Both tasks have that warning, but the one that states its mode goes on."""
+    unpack_archive(FORMS / "repeated-table-3.5.0.tar.gz", tmp_path)
+
+    async with run_main_node(tmp_path) as (_, client):
+        (diagnosis,) = await fetch_affected_tasks(client)
+
+    assert "task unstated stops at the table tags" in diagnosis.what

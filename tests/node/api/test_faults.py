@@ -9,17 +9,13 @@ import msgspec
 import pytest
 
 from collect_node import AsyncClient
-from collect_node._plugin.changes import TableState
-from collect_node._plugin.faults import FULL_REFRESH, OTHER_WRITER, REPLACE_SINK, Fault
-from collect_node._plugin.old_texts import convert_old_error
+from collect_node._plugin.faults import FULL_REFRESH, Fault
 from collect_node._plugin.remedies import Rerun
 from collect_node.client.errors import CopyFailed
 from collect_node.plugin import Permanent, TableError
 from collect_node.schema.copy import CopyFailure, CopyResult
 from node.features.sites.uplink.reports import redact_error
 from plugins.changes.stops import TableStops
-from sharding.ownership import NO_TOKEN
-from state.facts import EndedShard, RunFact, ShardProgress, StreamPlan
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
 
@@ -75,27 +71,6 @@ def test_a_stopped_table_gets_its_own_refresh_and_keeps_no_secret() -> None:
     assert (stop := stops.get_fault("a b")) is not None
     assert (stop.reason, stop.waits) == ("*** is gone; run `collect run shop --full-refresh --stream 'a b'`", True)
     assert "hunter22" not in repr(stop)
-
-
-def test_an_error_of_version_3_still_makes_a_takeover_ask() -> None:
-    text = (
-        "sink sql: it was written by another task with the same name: `collect copy`, a task of another mesh, or one "
-        "that was deleted. To take it over and replace its records, run `collect run shop --full-refresh`"
-    )
-    expected = Fault(side="sink", plugin="sql", cause=OTHER_WRITER, remedies=(FULL_REFRESH, REPLACE_SINK))
-    assert convert_old_error(text) == expected
-
-    old_forms: dict[type, dict[str, object]] = {
-        RunFact: {"token": NO_TOKEN, "state": "failed", "scheduled_ms": 0, "started_ms": 0, "error": text},
-        ShardProgress: {"token": NO_TOKEN, "state": "pending", "error": text},
-        EndedShard: {"key": "0", "token": NO_TOKEN, "state": "failed", "error": text},
-        StreamPlan: {"name": "a", "error": text},
-        TableState: {"status": "stopped", "reason": text},
-    }
-    for form, fields in old_forms.items():
-        stored = form(**fields)
-        msgspec.structs.force_setattr(stored, "fault", None)
-        assert msgspec.msgpack.decode(msgspec.msgpack.encode(stored), type=form).fault == expected
 
 
 @pytest.mark.costly

@@ -1,15 +1,10 @@
 """What consumers rely on in change events: they add up to the table, whatever happens to its columns and rows."""
 
 import json
-import shutil
-import subprocess
-import sys
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from tests.node.commands.copy.conftest import COMMAND
 from tests.plugins.kafka import events
 from tests.support.following import LOG, follow_source, wait_for
 from tests.support.kafka_copies import RECORDED, _home, copy
@@ -100,31 +95,3 @@ def test_the_schema_of_a_key_has_the_bytes_that_debezium_has_written(feed: Feed)
     messages = (*feed.read_messages("keyed", 1), *RECORDED[f"keys_{system}"])
     ours, theirs = (str(message.key).rpartition('"name"')[0].split("},") for message in messages)
     assert ours == theirs
-
-
-@pytest.mark.parametrize("feed", ["postgresql"], indirect=True)
-def test_each_prefix_is_a_copy_of_its_own(feed: Feed, tmp_path: Path) -> None:
-    feed.create_table("t", "id int PRIMARY KEY")
-    feed.database.run("INSERT INTO t VALUES (1)")
-    as_version_3_0_0 = (
-        "from node.commands.copy.follower import Follower; Follower._needs_own_name = lambda _: False; "
-        "from node.execution.pipeline import sink_check as s; from msgspec.structs import replace; "
-        "encode = s.encode_identity; old = dict(row_filter=None, topic_prefix='', log=None, is_command=False); "
-        "s.encode_identity = lambda identity: encode(replace(identity, **old)); "
-        f"import runpy; runpy.run_path({COMMAND[0]!r}, run_name='__main__')"
-    )
-    subprocess.run([sys.executable, "-c", as_version_3_0_0, "copy", *feed.arguments, *ONCE], check=True)
-    other = (*feed.arguments, *ONCE, f"--set=sink.topic_prefix=other{feed.prefix}")
-    assert "to run beside it" in copy(*other, code=2)
-    feed.send_changes("INSERT INTO t VALUES (2)")
-    copy(*other)
-    shutil.rmtree(tmp_path / "state")
-    feed.send_changes("INSERT INTO t VALUES (3)")
-    copy(*other)
-    for start, expected in {"": "rcc", "other": "rrc"}.items():
-        messages = events.wait_for_events(feed.broker, start + feed.name_topic("t"), 3)
-        assert [json.loads(message.value or "")["payload"]["op"] for message in messages] == [*expected]
-    copy(*other, "--save=other.toml")
-    copy(*feed.arguments, *ONCE, "--save=first.toml")
-    first, second = (tomllib.loads(Path(f"{name}.toml").read_text())["name"] for name in ("first", "other"))
-    assert sorted(mark.name for mark in tmp_path.rglob("names/*")) == [first, second]

@@ -8,28 +8,23 @@ import pyarrow as pa
 import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # it is public, but not in __all__
-from msgspec.structs import replace
 
-from collect_node._data.types import TEXT
-from collect_node._plugin.changes import ChangeStep, TableOrigin
+from collect_node._plugin.changes import ChangeStep
 from collect_node.plugin import (
     Batch,
     Checkpoint,
     Columns,
-    Field,
     Permanent,
     Record,
     RecordsRefused,
     Retryable,
     RunSummary,
-    Schema,
     TableError,
     WriterFenced,
 )
 from collect_node.plugin.testing import SinkTarget, check_sink
 from plugins.kafka import sink as sink_module
 from plugins.kafka.sink import KafkaSink, KafkaSinkOptions
-from plugins.kafka.state import StoredPosition
 from plugins.kafka.topics import TopicRules
 from tests.plugins.kafka.consumers import decode_values, read_messages, wait_for_messages
 from tests.plugins.kafka.destinations import Destination, commit_ids, destination
@@ -212,25 +207,6 @@ async def test_a_limit_that_was_lowered_meanwhile_stops_no_table(destination: De
     sink._rules[destination.topic] = TopicRules()
     with pytest.raises(Retryable, match="have changed"):
         await commit_ids(sink, 1, 2, [[uuid.uuid4().hex for _ in range(100)]])
-
-
-async def test_a_topic_of_an_earlier_version_keeps_its_keys(destination: Destination) -> None:
-    options = {"topic": "{stream}"}
-    old, new = destination.topic, f"{destination.topic}-new"
-    sink, _ = await destination.open_sink(options, changes=True)
-    await sink.commit(None, Checkpoint(0))
-    await sink._get_writer().commit(StoredPosition(position=1, topics=(old,)))
-    origin = TableOrigin(system="postgresql", database="d", schema="s", table="t", key_defaults=(("id", "'a'::text"),))
-    step = ChangeStep(key=("id",), origin=origin)
-    batch = Batch("", [{"id": "b", "_change": "insert"}], None, None, schema=Schema((Field("id", TEXT),)), change=step)
-    for _ in range(2):
-        sink, position = await destination.open_sink(options, changes=True)
-        for topic in (old, new):
-            await sink.write(replace(batch, stream=topic))
-        await sink.commit(position, Checkpoint(position + 1))
-    for topic in (old, new):
-        keys = [message.key() or b"" for message in wait_for_messages(destination.broker, topic, 2)]
-        assert [b'"default":"a"' in key for key in keys] == [topic == new] * 2
 
 
 async def test_a_refusal_of_the_broker_names_its_table(

@@ -1,53 +1,14 @@
 """The changes of a table, from the binary log of a real server."""
 
-from typing import Any
-
-import msgspec
 import pytest
-from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Record, ShardPlan, Since
-from collect_node.plugin.testing import make_context
-from plugins.changes.packing import pack_definition, unpack_definition
+from collect_node.plugin import Permanent
 from plugins.mysql.changes import MysqlChanges
-from plugins.mysql.forms import TableForm
 from plugins.shared.options.decoding import OptionErrors, decode_options
 from tests.plugins.databases import ScratchDatabase, mysql
-from tests.plugins.sample_data import make_request
+from tests.plugins.mysql.change_records import read_changes, strip_change_times
 
 __all__ = ["mysql"]
-UNTIMED = ("read", "truncate", "reload")
-
-
-async def read_changes(base: ScratchDatabase, since: Any = None, resume: Any = None, **options: Any) -> list[Batch]:
-    source, request = MysqlChanges(), make_request(mode="incremental", since=Since("", since))
-    await source.initialize(make_context(MysqlChanges.Options(url=base.url, table="t", idle_timeout=1e-9, **options)))
-    context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume, batch_records=1000)
-    try:
-        await source.plan(request)
-        return [batch async for batch in source.collect(context)]
-    finally:
-        await source.shutdown()
-
-
-async def test_a_table_whose_invisible_column_was_not_copied_is_loaded_again(mysql: ScratchDatabase) -> None:
-    """The checkpoints of 3.5.0 have such columns."""
-    mysql.run("CREATE TABLE t (id int PRIMARY KEY, secret int INVISIBLE)", "INSERT INTO t (id, secret) VALUES (1, 7)")
-    position = msgspec.to_builtins((await read_changes(mysql))[-1].end)
-    forms = position["origin"]["notes"]["forms"]
-    form = unpack_definition(forms["t"], TableForm)
-    forms["t"] = pack_definition(replace(form, columns=[form.columns[0], replace(form.columns[1], is_copied=False)]))
-
-    records = strip_change_times(await read_changes(mysql, since=position))
-    assert records == [{"_change": "reload"}, {"id": 1, "secret": 7, "_change": "read"}]
-
-
-def strip_change_times(batches: list[Batch]) -> list[Record]:
-    """The records without their table, their number and the time of the change, which must be there."""
-    records = [record for batch in batches for record in batch.records]
-    records = [{name: at[name] for name in at if name not in ("_table", "_sequence")} for at in records]
-    assert all((record.pop("_changed_at", None) is None) == (record["_change"] in UNTIMED) for record in records)
-    return records
 
 
 async def test_each_run_goes_on_where_the_last_one_ended(mysql: ScratchDatabase) -> None:

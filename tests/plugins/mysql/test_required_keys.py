@@ -1,9 +1,5 @@
 """A server that demands a primary key in each table, or generates one, accepts the sink's own tables."""
 
-import json
-from pathlib import Path
-from typing import Any
-
 import pytest
 
 from collect_node.plugin.testing import make_context
@@ -11,36 +7,15 @@ from plugins.sql.connection import connect_database
 from plugins.sql.writing.schema_manager import SchemaManager
 from plugins.sql.writing.sink import SqlSinkOptions
 from plugins.sql.writing.state import SHARD_COLUMN
-from plugins.sql.writing.writer import RUN_COLUMN
 from tests.node.commands.copy.conftest import _home
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.mysql.jobs import assert_same_rows, copy_changes, create_user_url, run_collect, set_globals
+from tests.plugins.mysql.jobs import assert_same_rows, copy_changes, run_collect, set_globals
+from tests.plugins.mysql.required_keys import REQUIRED, SYNC, copy_rows, name, sink
 
-__all__ = ["_home"]
+__all__ = ["_home", "name", "sink"]
 
 pytestmark = pytest.mark.slow
-REQUIRED = {
-    "mariadb": {"innodb_force_primary_key": 1},
-    "mysql8": {"sql_require_primary_key": 1},
-    "mysql9": {"sql_require_primary_key": 1},
-}
 GENERATED = {"sql_require_primary_key": 1, "sql_generate_invisible_primary_key": 1}
-SYNC = ("--key", "id", "--set", "sink.on_delete=delete", "--write-mode", "upsert")
-
-
-@pytest.fixture(params=REQUIRED)
-def name(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
-
-
-@pytest.fixture
-def sink(name: str, request: pytest.FixtureRequest) -> ScratchDatabase:
-    return ScratchDatabase(request.getfixturevalue(name))
-
-
-def copy_rows(sink: ScratchDatabase, rows: list[dict[str, Any]], *options: str, code: int = 0) -> str:
-    Path("items.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
-    return run_collect("copy", "items.jsonl", create_user_url(sink), *options, code=code)
 
 
 @pytest.mark.core("mysql8-new")
@@ -74,20 +49,6 @@ def test_an_older_table_without_a_key_still_gets_rows(name: str, sink: ScratchDa
     with set_globals(sink.server, REQUIRED[name]):
         copy_rows(sink, [{"n": 1}, {"n": 1}], "--write-mode", mode)
     assert sink.read_table("items") == [{"n": 1}, {"n": 1}]
-
-
-def test_a_key_table_with_only_a_unique_index_keeps_its_keys(name: str, sink: ScratchDatabase) -> None:
-    """Version 3.5.0 has created such a table. It must be altered when the key column grows."""
-    sink.run("CREATE TABLE items (row_id serial PRIMARY KEY, id int UNIQUE)")
-    copy_rows(sink, [{"id": 1}, {"id": 2}], *SYNC)
-    where = f"table_schema = DATABASE() AND column_name = '{RUN_COLUMN}'"
-    [[table]] = map(dict.values, sink.fetch_rows(f"SELECT table_name FROM information_schema.columns WHERE {where}"))
-    sink.run(f"ALTER TABLE {table} DROP PRIMARY KEY, ADD UNIQUE INDEX old (id)")
-    with set_globals(sink.server, REQUIRED[name]):
-        copy_rows(sink, [{"id": 2}, {"id": 3}], *SYNC)
-        sink.run("ALTER TABLE items MODIFY id bigint")
-        copy_rows(sink, [{"id": 3}, {"id": 2**40}], *SYNC)
-    assert sink.fetch_rows("SELECT id FROM items ORDER BY id") == [{"id": 3}, {"id": 2**40}]
 
 
 def test_a_key_may_be_too_long_for_a_primary_key(mariadb: str) -> None:

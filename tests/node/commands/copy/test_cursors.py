@@ -156,28 +156,6 @@ def test_the_settings_of_a_table_hold_when_it_is_copied_alone() -> None:
     assert (read_ids(), read_ids("items")) == ([1, 2, 3, 4], [1])
 
 
-def test_a_job_without_a_bookmark_takes_the_cursor_of_its_state_folder() -> None:
-    read_result(*APPEND)
-    run_sql("dwh.db", "DELETE FROM _collect_positions WHERE shard = 'bookmarks'")
-    run_sql("dwh.db", "UPDATE _collect_identities SET identity = json_remove(identity, '$.is_command', '$.row_filter')")
-    expect_rows(read_result(*APPEND), 0)
-    add_row(4)
-    expect_rows(copy_in_container(*APPEND), 1)
-
-
-def test_a_job_continues_after_a_version_that_did_not_move_its_bookmark() -> None:
-    read_result(*APPEND)
-    run_sql("dwh.db", "CREATE TABLE earlier AS SELECT * FROM _collect_positions WHERE shard = 'bookmarks'")
-    add_row(4)
-    read_result(*APPEND)
-    run_sql("dwh.db", "DELETE FROM _collect_positions WHERE shard = 'bookmarks'")
-    run_sql("dwh.db", "INSERT INTO _collect_positions SELECT * FROM earlier")
-    run_sql("dwh.db", "UPDATE _collect_identities SET identity = json_remove(identity, '$.is_command', '$.row_filter')")
-    add_row(5)
-    expect_rows(read_result(*APPEND), 1)
-    assert read_ids() == run_sql("shop.db", "SELECT id FROM orders ORDER BY id")
-
-
 def test_a_refused_copy_does_not_claim_a_reload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEY", "a long and random key")
     read_result(*ORDERS, *hide_fields(HASH))

@@ -320,28 +320,6 @@ def test_a_weekly_run_remembers_a_restored_collection(request: pytest.FixtureReq
     assert (follow_remedy(run_night(*job, *DELETE)), read_numbers()) == (remedy, [1, 2, 3])
 
 
-def test_twins_that_are_separate_writers_warn_until_they_are_joined() -> None:
-    create_shop()
-    run_night(*NIGHTLY)
-    # This hides the twin for one run. Version 3.1.0 does not look for it.
-    change("UPDATE _collect_identities SET identity = json_remove(identity, '$.row_filter')", "copy.db")
-    run_night(*FULL, *DELETE)
-    run_night(*NIGHTLY)
-    assert run_night(*FULL, *DELETE) == []
-
-    def run_week(key: int) -> list[str]:
-        change(f"INSERT INTO t VALUES ({key}, {key}), ({key + 1}, {key + 1})")
-        run_night(*NIGHTLY)
-        change(f"DELETE FROM t WHERE id = {key}")
-        return run_night(*FULL, *DELETE)
-
-    [warning] = run_week(6)
-    assert re.search(r"keeps 1 row .* empty the table", warning)
-    change("DELETE FROM t", "copy.db")
-    run_night(*FULL, *DELETE)
-    assert (run_week(8), read_numbers()) == ([], [1, 2, 3, 4, 5, 7, 9])
-
-
 def test_a_reload_notices_a_restored_source() -> None:
     create_shop()
     run_night(*NIGHTLY, *DELETE)
@@ -391,22 +369,6 @@ def test_a_recreated_collection_is_no_sign_of_a_restore(request: pytest.FixtureR
     shop.t.drop()
     shop.t.insert_many([{"_id": number, "n": number} for number in (2, 3)])
     assert (run_night(*job), read_numbers()) == ([], [2, 3])
-
-
-@pytest.mark.parametrize("reloads", [False, True])
-def test_the_history_of_an_older_version_stays_until_it_is_confirmed(*, reloads: bool) -> None:
-    create_shop()
-    run_night(*NIGHTLY, *DELETE)
-    change("UPDATE _collect_identities SET identity = json_remove(identity, '$.provenance')", "copy.db")
-    change("DELETE FROM t WHERE id = 2")
-    remedy = follow_remedy(run_night(*NIGHTLY, *DELETE))
-    if reloads:
-        assert "would delete" in read_error(*NIGHTLY, *DELETE, "--reload", code=2)[1]
-        remedy = ["--reload", "--yes"]
-    assert follow_remedy(run_night(*NIGHTLY, *DELETE, "--yes"))
-    assert read_numbers() == [1, 2, 3, 4, 5]
-    assert (run_night(*NIGHTLY, *DELETE, *remedy), read_numbers()) == ([], [1, 3, 4, 5])
-    assert run_night(*NIGHTLY, *DELETE) == []
 
 
 def test_on_delete_of_a_query_needs_a_full_run() -> None:

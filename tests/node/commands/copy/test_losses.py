@@ -191,11 +191,3 @@ def test_a_refused_call_keeps_the_parts_of_a_single_file_and_is_refused_again() 
     for _ in range(2):
         assert "the hidden folder .t.jsonl.collect beside it" in run_copy(*arguments).stderr
     assert Path("t.jsonl").read_bytes() == before["t.jsonl"]
-
-
-def test_output_that_may_repeat_the_rows_of_an_older_version_says_so_once() -> None:
-    Path("a.csv").write_text("id\n1\n")
-    (state := locate_state() / "copies" / "another-name" / "node").mkdir(parents=True)
-    (state / "format").write_text("format = 2\nversion = 2.0.0\n")
-    assert "cursors that version 2.0.0 has left" in run_copy("a.csv", "-", "--incremental", "id").stderr
-    assert "warning" not in run_copy("a.csv", "-", "--incremental", "id").stderr

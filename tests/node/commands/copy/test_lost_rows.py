@@ -1,7 +1,5 @@
 """A nightly command whose table somebody else prunes, restores or empties. The sink's own client does the judging."""
 
-import contextlib
-import sqlite3
 from pathlib import Path
 from typing import Any
 
@@ -9,64 +7,11 @@ import pytest
 
 from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from tests.node.commands.copy.conftest import read_result, run_copy
+from tests.node.commands.copy.nightly_orders import Nights
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
+from tests.plugins.shared.tables.stores import STORES
 
 pytestmark = pytest.mark.slow
-
-SOURCES = {
-    "table": ["shop.db", "--table=orders"],
-    "tables": ["shop.db"],
-    "targets": ["sqlite:///{target.id}.db", "--table=orders", "--targets=shops.csv"],
-}
-
-
-class Nights:
-    """A job that has copied the first ten orders."""
-
-    def __init__(self, request: pytest.FixtureRequest, sink: str, source: str, *options: str) -> None:
-        self.sink: Any = STORES[sink](request.getfixturevalue)
-        place = self.sink.locate_table("")
-        url = place.get("url", "").replace("sqlite:///", f"sqlite+pysqlite:///{Path.cwd().parent}/")
-        self.job = [*SOURCES[source], url or f"../{place['path']}", "--incremental=version", *options]
-        Path("shops.csv").write_text("id\nshop\n")
-        for table in ("orders", "items"):
-            self.execute(f"CREATE TABLE {table} (id integer PRIMARY KEY, version integer NOT NULL)")
-        self.add_rows(*range(1, 11))
-        assert not self.copy()
-
-    def execute(self, statement: str) -> list[Any]:
-        with contextlib.closing(sqlite3.connect("shop.db", isolation_level=None)) as db:
-            return db.execute(statement).fetchall()
-
-    def add_rows(self, *keys: int) -> None:
-        """Insert or update these rows, each with the next version."""
-        for key in keys:
-            self.execute(f"REPLACE INTO orders SELECT {key}, coalesce(max(version), 0) + 1 FROM orders")
-
-    def copy(self, *options: str) -> str:
-        """Return the warning of a successful call, or ""."""
-        warnings = read_result(*self.job, *options).warnings
-        assert len(warnings) <= 1, warnings
-        return "".join(warnings)
-
-    def delete_copied_rows(self, first: int, last: int) -> None:
-        if isinstance(self.sink, MongoStore):
-            with self.sink.open_collection("orders") as orders:
-                orders.delete_many({"id": {"$gte": first, "$lte": last}})
-        else:
-            self.sink.fetch_rows(f"DELETE FROM orders WHERE id BETWEEN {first} AND {last}")
-
-    def undo_updates(self) -> None:
-        if isinstance(self.sink, SqlStore):
-            self.sink.fetch_rows("UPDATE orders SET version = id")
-        else:
-            with self.sink.open_collection("orders") as orders:
-                orders.update_many({}, [{"$set": {"version": "$id"}}])
-
-    def assert_equal(self, where: str = "true") -> None:
-        stored = sorted((row["id"], row["version"]) for row in self.sink.read_table("orders"))
-        assert stored == self.execute(f"SELECT * FROM orders WHERE {where} ORDER BY id")
 
 
 @pytest.mark.parametrize(
@@ -157,23 +102,6 @@ def test_our_own_writes_are_no_restore(request: pytest.FixtureRequest, sink: str
     Path("other.csv").write_text("id,version\n9,0\n")
     read_result("other.csv", nights.job[2], "--sink-table=orders", "--key=id")
     assert "restore" not in nights.copy()
-
-
-def test_a_job_without_marks_compares_the_table_with_its_cursor(request: pytest.FixtureRequest) -> None:
-    """That is the state which version 3.1.0 leaves."""
-    nights = Nights(request, "sqlite", "tables", "--write-mode=upsert")
-
-    def forget_marks() -> None:
-        nights.sink.fetch_rows("DELETE FROM _collect_positions WHERE run = 'newest'")
-        nights.sink.fetch_rows("UPDATE _collect_identities SET identity = json_remove(identity, '$.keeps_marks')")
-
-    forget_marks()
-    nights.add_rows(3, 4)
-    assert not nights.copy()
-    forget_marks()
-    nights.undo_updates()
-    assert "again from version = 10" in nights.copy()
-    nights.assert_equal()
 
 
 @pytest.mark.core

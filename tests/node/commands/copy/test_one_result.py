@@ -5,7 +5,6 @@ import copy
 import csv
 import json
 import random
-import re
 import sqlite3
 import subprocess
 import tomllib
@@ -17,9 +16,9 @@ import pymongo
 import pytest
 
 from node.commands.copy.arguments import DraftTask, add_download_login
-from node.commands.copy.files import locate_state_folder
 from plugins.catalog.registry import Registry
 from tests.node.commands.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
+from tests.node.commands.copy.single_results import read_names
 from tests.node.commands.copy.url_lists import CRAWL, DEAD_HOST, LIST, find_retry_options, select_rows, write_list
 from tests.node.features.targets.sites import Sites, build_image, build_product, sites
 from tests.plugins.buckets import Files, bucket
@@ -161,12 +160,6 @@ def test_the_printed_retry_reads_only_the_failed_lines(sites: Sites, sink: str) 
         assert query_sqlite(Path(sink), "SELECT name FROM t ORDER BY 1") == [(name,) for name in names]
 
 
-def read_names(sink: str) -> list[str]:
-    if sink == "out.db":
-        return [name for (name,) in query_sqlite(Path(sink), "SELECT name FROM t ORDER BY 1")]
-    return [name for (name,) in select_rows("name", "lake/t/*.parquet" if sink == "lake/" else sink)]
-
-
 @pytest.mark.core("out.parquet", "out.db")
 @pytest.mark.parametrize("sink", ["out.parquet", "out.db", "lake/"])
 def test_another_list_does_not_replace_a_result_unasked(sites: Sites, sink: str) -> None:
@@ -225,26 +218,6 @@ def test_a_query_remains_the_same_list(sites: Sites) -> None:
         query = f"targets.source.query=SELECT id FROM ids WHERE id = '{name}'"
         read_result(f"{sites.urls[0]}/api/{{target.id}}", "out.csv", "--targets", "ids.db", "--set", query)
         assert read_names("out.csv") == [name]
-
-
-@pytest.mark.parametrize("sink", ["out.parquet", "out.db"])
-def test_a_result_that_does_not_know_its_list_is_replaced(sites: Sites, sink: str) -> None:
-    table = ("--sink-table", "t") if sink == "out.db" else ()
-    arguments = (f"{sites.urls[0]}/api/{{target.id}}", sink, *table, "--set", "targets.one_result=true")
-    write_list("a")
-    read_result(*arguments, *LIST)
-
-    # Remove what version 3.4.0 did not store.
-    if sink == "out.db":
-        with contextlib.closing(sqlite3.connect(sink)) as db, db:
-            db.execute("UPDATE _collect_identities SET identity = json_remove(identity, '$.target_list')")
-    else:
-        (receipt,) = (locate_state_folder() / "files").iterdir()
-        receipt.write_text(re.sub(r" list=\w+", "", receipt.read_text()))
-
-    write_list("b", "other.txt")
-    read_result(*arguments, "--targets", "other.txt")
-    assert read_names(sink) == ["b"]
 
 
 @pytest.mark.parametrize("sink", ["out.parquet", "out.db"])

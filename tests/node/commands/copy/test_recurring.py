@@ -4,8 +4,6 @@ import asyncio
 import json
 import re
 import shutil
-import subprocess
-import sys
 import uuid
 from pathlib import Path
 from typing import Any
@@ -14,7 +12,7 @@ import pytest
 from aiohttp import web
 from pymongo import MongoClient
 
-from tests.node.commands.copy.conftest import COMMAND, locate_state, read_error, read_result
+from tests.node.commands.copy.conftest import locate_state, read_error, read_result
 from tests.node.commands.copy.recurring_copies import CURSOR, create_table, read_ids
 from tests.node.commands.copy.sqlite_files import run_sql
 from tests.plugins.http_server import FakeApi
@@ -148,20 +146,6 @@ def test_a_new_column_is_named_until_a_reload_fills_it(options: tuple[str, ...])
     assert read_result(*arguments).warnings == [warning]
     assert read_result(*arguments, "--reload").warnings == []
     assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
-    assert read_result(*arguments).warnings == []
-
-
-def test_a_copy_without_a_checkpoint_key_warns_once() -> None:
-    create_table("shop.db", 1)
-    drop = 'transform=[{"plugin": "fields", "drop": ["id"]}]'
-    arguments = ("shop.db", "lake/", "--format", "jsonl", *CURSOR, "--set", drop)
-    as_version_3_0_0 = (
-        "from node.security.keys import ClusterKey; ClusterKey.derive_checkpoint_key = lambda *_: ''; "
-        f"import runpy; runpy.run_path({COMMAND[0]!r}, run_name='__main__')"
-    )
-    subprocess.run([sys.executable, "-c", as_version_3_0_0, "copy", *arguments], check=True)
-    (warning,) = read_result(*arguments).warnings
-    assert re.search(r"not encrypted.*--full-refresh", warning)
     assert read_result(*arguments).warnings == []
 
 

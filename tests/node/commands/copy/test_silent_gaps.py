@@ -13,8 +13,8 @@ import pytest
 
 from collect_node import Client
 from node.spec.toml import format_task_file
-from plugins.sql.writing.state import POSITIONS
 from tests.node.commands.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_messages
+from tests.node.commands.copy.rejected_orders import ORDERS, REJECTED, add_orders, create_strict_table
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
 from tests.plugins.shared.tables.stores import STORES
@@ -22,8 +22,6 @@ from tests.plugins.shared.tables.stores import STORES
 pytestmark = pytest.mark.slow
 
 NO_KEY = "the copy has no key"
-REJECTED = "earlier calls have rejected "
-ORDERS = ("shop.db", "dwh.db", "--table", "orders", "--incremental", "version")
 
 
 @pytest.fixture
@@ -187,18 +185,6 @@ def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path:
 # ---- rejected rows
 
 
-def add_orders(*quantities: object, table: str = "orders", file: str = "shop.db") -> None:
-    """Add rows, and a last one that fits, so that the cursor moves past the others."""
-    query_sqlite(Path(file), f"CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY, qty, version INTEGER)")
-    for quantity in (*quantities, 1):
-        version = f"(SELECT count(*) FROM {table})"
-        query_sqlite(Path(file), f"INSERT INTO {table} (qty, version) VALUES ({quantity!r}, {version})")
-
-
-def create_strict_table(table: str = "orders") -> None:
-    query_sqlite(Path("dwh.db"), f"CREATE TABLE {table} (id INTEGER PRIMARY KEY, qty CHECK (qty < 9), version INTEGER)")
-
-
 @pytest.mark.parametrize("copy", [pytest.param(copy_afresh, marks=pytest.mark.core), copy_at_home])
 def test_rejected_rows_are_told_until_they_are_reloaded(copy: Any) -> None:
     command = (*ORDERS, "--write-mode", "upsert")
@@ -240,17 +226,6 @@ def test_retries_count_a_rejected_row_at_the_cursor_once() -> None:
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 50 WHERE id = 2")
     counts = [select_messages(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
     assert counts[1:] == [["1 row, which the copy may lack"]] * 2
-
-
-def test_the_sink_learns_of_rows_that_only_the_state_folder_knew() -> None:
-    command = (*ORDERS, "--write-mode", "upsert")
-    create_strict_table()
-    add_orders(50, 60)
-    copy_at_home(*command, code=3)
-    as_in_3_1 = "json_remove(high, '$[0].rejected', '$[0].adds_rejected')"
-    query_sqlite(Path("dwh.db"), f"UPDATE {POSITIONS} SET high = {as_in_3_1} WHERE shard = 'bookmarks'")
-    for copy in (copy_at_home, copy_afresh):
-        assert select_messages(copy(*command), REJECTED) == ["2 rows, which the copy may lack"]
 
 
 @pytest.mark.parametrize("sink", ["out/", "out.duckdb", "delta:lake"])

@@ -4,7 +4,6 @@ import contextlib
 import os
 import sqlite3
 import subprocess
-import sys
 import sysconfig
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from yarl import URL
 
 from tests.node.commands.copy.conftest import COMMAND
 from tests.node.commands.migrate.conftest import list_problems, read_report, run_migration, start_migration
+from tests.node.commands.migrate.zoned_tables import INSTANT, NEW_TABLE, NOON, OLD_TABLE, require_converted
 from tests.node.time_zones import BERLIN, SHANGHAI, berlin_mysql, create_zoned_database, read_values
 from tests.plugins.databases import ScratchDatabase
 from tests.support.psql import run_psql
@@ -21,8 +21,6 @@ from tests.support.servers import ROOT
 __all__ = ["berlin_mysql"]
 pytestmark = pytest.mark.slow
 
-NOON = "'2024-07-01 12:00:00'"
-INSTANT = "'2024-07-01 12:00:00+00:00'"
 GAINED = f"timestamp {NOON} AT TIME ZONE '{{zone}}'"
 LOST = f"timestamptz {INSTANT} AT TIME ZONE '{{zone}}'"
 FORMS = {
@@ -44,21 +42,11 @@ FORMS = {
     "same_seconds": ("INT", "1719835200", "timestamptz", INSTANT),
 }
 """A column -> its type in SQLite, its value in row `n`, and the same two in PostgreSQL."""
-OLD_TABLE = f"""
-    CREATE TABLE t (id int PRIMARY KEY, gains timestamp, loses timestamptz);
-    INSERT INTO t VALUES (1, {NOON}, {INSTANT}), (2, 'infinity', NULL), (3, '0044-03-15 BC', '1800-01-01Z')
-"""
-NEW_TABLE = "CREATE TABLE t (id int PRIMARY KEY, gains timestamptz, loses timestamp)"
 ZONES = pytest.mark.parametrize("zone", ["UTC", SHANGHAI])
 
 
 def state_zone(zone: str) -> list[str]:
     return [] if zone == "UTC" else ["--data-timezone", zone]
-
-
-def require_converted(source: str, sink: str, zone: str) -> None:
-    converted = f"SELECT id, gains AT TIME ZONE '{zone}', loses AT TIME ZONE '{zone}' FROM t ORDER BY 1"
-    assert run_psql(sink, "TABLE t ORDER BY 1") == run_psql(source, converted)
 
 
 @pytest.mark.core
@@ -205,38 +193,6 @@ def test_a_missing_row_is_reported_but_not_repaired_in_a_guessed_zone(postgresql
 
     same = create_zoned_database(postgresql, BERLIN, f"{OLD_TABLE}; UPDATE t SET gains = now()")
     read_diff(source, same, "--repair", "--yes", code=0)
-
-
-EARLIER_VERSION = """
-import sys
-from node.commands.migrate import planning, session
-from node.commands.migrate.endpoints import MigrationArguments
-from node.commands.migrate.migrator import Migrator
-
-async def skip(*_): pass
-async def interrupt(*_): raise OSError("interrupted")
-
-source, sink, step = sys.argv[1:]
-planning.UTC = ""
-planning.plan_time_zone = session.adopt_time_zone = skip
-setattr(Migrator if hasattr(Migrator, step) else session.MigrationSession, step, interrupt)
-session.run_migration(MigrationArguments(source=source, sink=sink), "table")
-"""
-"""Migrates up to a step without recording a zone, so that the copies use those of the servers, as in version 3.3.0."""
-
-
-@pytest.mark.parametrize(
-    ("step", "zone"), [pytest.param("_build_indexes", "UTC", marks=pytest.mark.core), ("_finish_migration", BERLIN)]
-)
-def test_an_earlier_migration_is_loaded_again_unless_it_has_a_verdict(postgresql: str, step: str, zone: str) -> None:
-    source = create_zoned_database(postgresql, BERLIN, OLD_TABLE)
-    sink = create_zoned_database(postgresql, BERLIN, NEW_TABLE)
-    subprocess.run([sys.executable, "-c", EARLIER_VERSION, source, sink, step], check=True)
-    run_psql(sink, """UPDATE _collect_migration SET content = content::jsonb - 'time_zone' || '{"format": 1}'""")
-    require_converted(source, sink, BERLIN)
-
-    assert f"read as {zone} in t.gains" in run_migration(source, sink, "--yes")
-    require_converted(source, sink, zone)
 
 
 def manage_django(*arguments: str) -> str:

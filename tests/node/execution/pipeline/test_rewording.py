@@ -1,4 +1,4 @@
-"""Rewording a notice changes no decision, and the texts that version 3.1.0 has stored get their notices."""
+"""Rewording a notice changes no decision."""
 
 import codecs
 from pathlib import Path
@@ -7,14 +7,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from collect_node._plugin.notices import ADDED_COLUMN, REWIND, ROWS_DIFFER, SCHEMA_CHANGE, Notice, read_schema_change
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice, read_schema_change
 from collect_node.plugin import Since
 from collect_node.schema.tasks import Run
 from node.base.error_summary import normalize_error
 from node.core.protocol.wire import WireReport
 from node.execution.host.notices import JobNotices
 from node.features.sites.uplink.reports import _find_rewinds
-from node.services.alerts.symptoms import _list_findings
 from node.services.tasks.queries.streams import _find_changed_table
 from state.facts import Totals
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite
@@ -74,41 +73,8 @@ def test_the_table_of_a_schema_change_comes_from_its_notice() -> None:
     assert _find_changed_table(read_schema_change(text), ["users", "orders"]) == "orders"
 
 
-def test_a_text_of_this_version_is_not_searched_for_old_phrases() -> None:
-    sent = Totals(warnings=("the source went back: no; to dismiss this, do nothing; really",), notices={})
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(sent), type=Totals).add(Totals()).notices == {}
-
-
 def test_reworded_errors_fall_into_the_same_groups() -> None:
     errors = ["no table 'a'; create it", "no table 'b'; rename it", "took 5 s", "took 71 s", "no column 'a'"]
     for texts in (errors, map(reword, errors)):
         causes = list(map(normalize_error, texts))
         assert list(map(causes.index, causes)) == [0, 0, 2, 2, 4]
-
-
-OLD_REWIND = "the source went back in a: its highest value is below the cursor; to dismiss this, set it"
-OLD_TOTALS = [
-    *(0, 0, 0, 0, 0, {}, {}),
-    {"a at berlin: rows differ from the source": (3, "", False), "a.x: a time was cut": (1, "", False)},
-    ("a: table a_copy: column x was added as text", "table b is loaded again"),
-    (f"{OLD_REWIND}; to copy all rows again, run it", "it was not read from one snapshot"),
-    *(None, None, None),
-]
-"""The array that version 3.1.0 stores as `Totals`."""
-
-
-def test_the_texts_of_version_3_1_get_their_notices_when_they_are_decoded() -> None:
-    decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(OLD_TOTALS), type=Totals)
-    assert list((decoded.notices or {}).values()) == [
-        Notice(ADDED_COLUMN, "a_copy:", "x"),
-        Notice(SCHEMA_CHANGE, "b"),
-        Notice(REWIND, "a", summary=OLD_REWIND),
-        Notice(ROWS_DIFFER, "a at berlin"),
-    ]
-
-
-def test_the_fields_of_version_3_1_keep_their_places() -> None:
-    totals = msgspec.convert(OLD_TOTALS, Totals)
-    sent = msgspec.msgpack.decode(msgspec.msgpack.encode(totals))
-    assert sent[: len(OLD_TOTALS)] == msgspec.msgpack.decode(msgspec.msgpack.encode(OLD_TOTALS))
-    assert _list_findings(totals) == [(Notice(ROWS_DIFFER, "a at berlin"), 3)]

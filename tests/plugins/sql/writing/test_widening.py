@@ -3,7 +3,6 @@
 import asyncio
 import datetime as dt
 import random
-from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -11,56 +10,23 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Record, Retryable
-from node.core.protocol.jobs import JobReport, TaskBatchMembership
+from node.core.protocol.jobs import TaskBatchMembership
 from node.execution.jobs import small_runs
-from plugins.catalog.traits import TRAITS
 from plugins.sql.writing import widening
 from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.sink import SqlSink
-from tests.plugins.databases import Session, name_state_table, open_session, query_file, shared
+from tests.plugins.databases import shared
 from tests.plugins.sql.writing.batch_tasks import APPEND, BATCH, MODES, name_task
+from tests.plugins.sql.writing.guessed_columns import USUAL, store_rows, worker
 from tests.support.group_commits import Worker, create_worker
 
-__all__ = ["shared"]
+__all__ = ["shared", "worker"]
 
 pytestmark = pytest.mark.slow
 
-USUAL: Record = {
-    "zoned": "2024-01-01T23:30:00-05:00",
-    "naive": "2024-01-01 23:30:00.500",
-    "day": "2024-01-31",
-    "flag": True,
-    "price": 2.0,
-    "amount": 7,
-}
 SPELLED = ("2024-01-02T04:30:00Z", "2024-01-01T23:30:00.5", "2024-01-31", "true", "2", "7")
 UNKNOWN: Record = dict.fromkeys(USUAL, "unknown")
 PATHS = pytest.mark.parametrize("path", ["group", "steps"])
-
-
-@pytest.fixture(params=["postgresql", "mariadb", "mysql8", "sqlite", "duckdb"])
-def worker(
-    request: pytest.FixtureRequest, shared: dict[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Worker]:
-    """Its source counts as an API, so the sink recognises times in texts."""
-    monkeypatch.setitem(TRAITS, "pages", TRAITS["http"])
-    if "path" in request.fixturenames and request.getfixturevalue("path") == "steps":
-        monkeypatch.setattr(small_runs, "MAX_RECORDS", 0)
-
-    if request.param == "duckdb":
-        session = Session("duckdb:copy.duckdb", lambda statement: query_file(tmp_path / "copy.duckdb", statement))
-        yield create_worker(session, shared, tmp_path)
-        return
-    with open_session(request, request.param, tmp_path) as session:
-        yield create_worker(session, shared, tmp_path)
-
-
-async def store_rows(worker: Worker, first: int, rows: Sequence[Record], **fields: Any) -> JobReport:
-    """Run one task, by default of `BATCH`, whose rows get the ids from `first` on."""
-    page = [{"id": number, **row} for number, row in enumerate(rows, first)]
-    report = await worker.run(name_task(first), page, **{"batch": BATCH} | fields)
-    assert (report.state, report.counts.dead) == ("done", 0), report.error
-    return report
 
 
 def select_usual(worker: Worker) -> list[tuple[Any, ...]]:
@@ -150,18 +116,6 @@ async def test_a_local_time_of_mysql_regains_its_instant(worker: Worker) -> None
     assert worker.select("SELECT hour(zoned) FROM items") == [(12,)]
     await store_rows(worker, 1, [UNKNOWN, USUAL], spec=spec)
     assert select_usual(worker) == [SPELLED] * 2
-
-
-@pytest.mark.core("mariadb")
-@pytest.mark.parametrize("worker", ["mariadb"], indirect=True)
-async def test_a_warning_names_the_zone_that_cannot_be_restored(worker: Worker) -> None:
-    """Version 3.4.0 has not recorded whether the times in a column had a zone."""
-    await store_rows(worker, 0, [USUAL])
-    worker.session.run(f"DELETE FROM {name_state_table(worker.session.url, 'owned')} WHERE claim = 'holds'")
-    assert not (await store_rows(worker, 1, [USUAL])).counts.warnings
-
-    [warning] = (await store_rows(worker, 2, [{"zoned": "unknown"}])).counts.warnings
-    assert "have lost any zone, and are in UTC" in warning
 
 
 @PATHS

@@ -30,10 +30,14 @@ def test_a_warning_that_now_stops_is_listed_with_its_line(warning: str, outcome:
     assert diagnosis.remedy.endswith(f'set expect.dismiss = "{name}"')
 
 
-def test_a_table_that_is_appended_again_and_again_is_listed() -> None:
+def make_repeating_task(sink: dict[str, str], /, **fields: object) -> Task:
     required = {field.name: None for field in msgspec.structs.fields(StreamStatus) if field.required}
     stream = StreamStatus(**required | {"name": "tags", "warnings": ["each run appends all its rows again"]})
-    (diagnosis,) = diagnose_task(make_task(streams=[stream]))
+    return make_task(streams=[stream], spec={"source": {"plugin": "sql"}, "sink": [sink], **fields})
+
+
+def test_a_table_that_is_appended_again_and_again_is_listed() -> None:
+    (diagnosis,) = diagnose_task(make_repeating_task({"plugin": "http"}))
     assert "stops at the table tags" in diagnosis.what
 
 
@@ -45,6 +49,8 @@ def test_a_table_that_is_appended_again_and_again_is_listed() -> None:
         make_task(SHORT, spec={"expect": {"dismiss": "missing-pages"}}),
         make_task(SHORT, error=SHORT),
         make_task(run=None),
+        make_repeating_task({"plugin": "http"}, streams={"t*": {"mode": "append"}}),
+        make_repeating_task({"plugin": "kafka", "key": "id"}),
     ],
 )
 def test_other_tasks_are_not_listed(task: Task) -> None:
