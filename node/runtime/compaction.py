@@ -130,7 +130,7 @@ class Compactor:
         self._orphaned_since: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
         self._old_rows: Iterator[tuple[int, str]] = iter(())
-        """Those that the current pass of the expiry has yet to look at."""
+        """The archived rows that the current pass of the expiry has yet to look at."""
         self._partition_seen_at = -math.inf
         self._opened_rows: dict[bool, tuple[tuple[int, bytes], Ledger]] = {}
         """The last small and the last large row. A list reads a row twice, and a client reads shards page by page."""

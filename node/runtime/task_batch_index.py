@@ -95,7 +95,7 @@ class _SlotCounts:
     oldest_end_ms: float = math.inf
     """Of the rows that will become overdue; see `_count_row`."""
     changed_batches: set[TaskBatchKey] = field(default_factory=set)
-    """Those whose tally of this slot is out of date."""
+    """The batches whose tally of this slot is out of date."""
 
     def forget_outdated_causes(self) -> None:
         self.causes = {row: tally for row, tally in self.causes.items() if row[0] not in self.outdated_causes}
@@ -117,7 +117,7 @@ class TaskBatchIndex:
         self._reports: dict[TaskBatchKey, tuple[dict[int, bool], TaskBatchReport]] = {}
         """The last report of a batch that has not changed since, with the `_select_slots` of that time."""
         self._changed_batches: set[TaskBatchKey] = set()
-        """Those whose header and report are older than their tallies."""
+        """The batches whose header and report are older than their tallies."""
         self._oldest_end_ms = math.inf
 
         ledgers = core.replicator.ledgers

@@ -92,7 +92,7 @@ class TableInfo(NamedTuple):
             filter. Values that the log omits are therefore read from the table.
         alter: Set if it has changed since the known version in a way that needs no load. It names the table as it was
             known. If the task `may_alter` it, all later events must have the new definition, also the older ones.
-        renames: Those since the known version. They may bring masked values under a name that has no mask.
+        renames: The renamed columns since the known version. They may bring masked values under an unmasked name.
         is_waiting: The `problem` may pass by itself, as a lock does.
 
     """

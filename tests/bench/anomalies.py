@@ -32,7 +32,7 @@ def _load_series() -> Iterator[tuple[str, list[Series]]]:
 
 
 def _list_holidays() -> set[dt.date]:
-    """Those of the USA with the day before and after, and December 20 to 31."""
+    """List the holidays of the USA with the day before and after, and December 20 to 31."""
     days = import_module("pandas.tseries.holiday").USFederalHolidayCalendar().holidays("2000", "2017").date
     christmas = {dt.date(year, 12, day) for year in range(2000, 2017) for day in range(20, 32)}
     return christmas | {day + shift * DAY for day in days for shift in (-1, 0, 1)}

@@ -34,7 +34,7 @@ pytestmark = [
 ]
 
 SINKS = (*GROUP_SINKS, "mongodb")
-"""Those that commit several tasks together."""
+"""The sinks that commit several tasks together."""
 PAGES = 20
 """The pages of a batch. That is more than one bundle."""
 

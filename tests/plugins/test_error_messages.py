@@ -47,7 +47,7 @@ ANY = {"secret": "ANY"}
 
 
 class System(NamedTuple):
-    """Plugins, and the options that fit. `options`: those of all. `{host}` stands for the server."""
+    """Plugins, and the options that fit. All of them get `options`. `{host}` stands for the server."""
 
     options: dict[str, Any]
     plugins: dict[str, dict[str, Any]]

@@ -45,7 +45,7 @@ SIZES = (5, 5, 5, 5, 6, 7)
 BUNDLE_SEED_DIGIT = 9
 """Worlds whose seed ends with this digit have many bundles."""
 BULK_COMMAND_SEEDS = (19, 49, 59, 69, 79, 99)
-"""Those whose seed ends with these digits have bulk commands too. No documented seed of a mutant does."""
+"""Worlds whose seed ends with these digits have bulk commands too. No documented seed of a mutant does."""
 LARGE_NODE_SEEDS = (38, 48, 58, 68, 78, 88, 98)
 """Worlds whose seed ends with these digits have many bundles too, on nodes with `LARGE_CONCURRENCY`."""
 SMALL_CONCURRENCY = 4

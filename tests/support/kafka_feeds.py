@@ -16,7 +16,7 @@ ONCE = ("--follow", "--set=source.idle_timeout=0.1")
 
 
 class Feed:
-    """A new database whose changes go to Kafka. `arguments`: those of the command, without `--follow`."""
+    """A new database whose changes go to Kafka. `arguments`: its `collect copy`, without `--follow`."""
 
     def __init__(self, server: str, broker: str) -> None:
         self.database = ScratchDatabase(server)

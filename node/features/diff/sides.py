@@ -51,7 +51,7 @@ class StreamRows:
         seeks: The source can read the rows with some values of `key`, without reading the others.
         rejected: The number of rows that the last reading could not convert or transform, and the first reason.
         has_duplicate_keys: The source has parsed a JSON object that repeats a key, and kept only its last value.
-        unknown_zone_fields: Those in which a time that was read gains or loses a zone that nothing states.
+        unknown_zone_fields: The fields in which a time that was read gains or loses a zone that nothing states.
 
     """
 

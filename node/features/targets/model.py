@@ -23,7 +23,7 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         run, attempt_ms: That run, and when it began.
         success_ms: When the last run began that has published all its tables.
         hung_ms: When it last hung for all its timeout; 0 if it has answered since.
-        rows: Those that the last run has written.
+        rows: The number of rows that the last run has written.
         cursors: By table. A cursor that the task hides is left out.
         tables: Each table that it may have written -> its `StreamPlan.label`.
         moves, moved_ms: How often it has made its shard move to another host in that run, and when it last has.

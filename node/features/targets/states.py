@@ -27,7 +27,7 @@ class TargetTableState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
 
     Attributes:
         stream: What a steward would keep. Its `run` names the task's run that needs nothing more from the table.
-        rows: Those that this run has written.
+        rows: The number of rows that this run has written.
         template, address: Digests of the source, before and after the values of the target were filled in.
         listing: A digest of the source of the list.
         database: A digest of the server's own id and the name of the database; "" if the source has no such id.

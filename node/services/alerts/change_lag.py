@@ -41,7 +41,7 @@ class ChangeWatcher:
         self._sources = SourceReleases(host)
         self._watched: set[TaskId] = set()
         self._replication_slots: dict[TaskId, list[TargetReplicationSlot]] = {}
-        """Those that are not being read."""
+        """For each task, the replication slots of its targets that are not being read."""
 
     def watch_task(self, task: LiveTask) -> None:
         """Begin to watch a task that has run, if it captures changes."""

@@ -113,7 +113,7 @@ class SecretDistribution:
         self._received: dict[str, SecretHeads] = {}
         """The edits that have come with a value. The user's next request may overtake their broadcast."""
         self._conflicts: list[RecordLostSecret] = []
-        """Those that this node has found, and has yet to report."""
+        """The conflicts between secrets that this node has found, and has yet to report."""
         self._receipts: dict[str, _Receipt] = {}
         for path in (self._folder / ".versions").glob("*"):
             with contextlib.suppress(OSError, Undecryptable, msgspec.MsgspecError):  # the version is applied again

@@ -25,7 +25,7 @@ class TableRun:
     """A run that joins a table.
 
     Attributes:
-        batches: Those that have records, each as a list.
+        batches: The batches that have records, each as a list.
         fields: The names in these batches.
         schema: The part of their schema that decides how values are converted. None: they cannot become one batch.
 

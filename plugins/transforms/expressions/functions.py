@@ -19,7 +19,7 @@ CLOCK_FUNCTIONS = {
 }
 """The functions that stand for the start of the run, and their types."""
 CLOCK_KEYWORDS = ("current_timestamp", "current_date", "current_time", "localtimestamp", "localtime")
-"""Those that need no parentheses."""
+"""The clock functions that need no parentheses."""
 ROW_REMEDY = "an expression sees one row at a time, so use the source's option `query`, or a step after the copy"
 _ENGINE_FUNCTIONS = frozenset({
     "alias", "combine", "finalize", "index_key", "json_deserialize_sql", "json_serialize_plan", "json_serialize_sql",

@@ -46,7 +46,7 @@ FROM range(?) AS numbers(n)"""
 class Load(NamedTuple):
     """A sink and its library. Each function gets an empty folder, which is also the sink's root.
 
-    `options`: those of the sink `plugin`. `bulk_call`: stores the table with the library alone. `count_rows`: counts
+    `options`: passed to the sink `plugin`. `bulk_call`: stores the table with the library alone. `count_rows`: counts
     the rows that the sink has published.
     """
 

@@ -28,7 +28,7 @@ KINDS = ["folder", "sqlite", *(pytest.param(kind, marks=pytest.mark.slow) for ki
 
 @dataclass
 class Place:
-    """`options`: those of a plugin. `properties`: those of pyiceberg."""
+    """A catalog, described by the `options` of a plugin and by the `properties` of pyiceberg."""
 
     folder: Path
     session: aiohttp.ClientSession

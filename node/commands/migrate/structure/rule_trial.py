@@ -40,7 +40,7 @@ class RuleTrial:
         self._columns = columns
         self._origins = {other: name for name, other in pair.columns.items()}
         self._rules = dict[str, Rule]()
-        """Those that no row has broken so far, by the name of the temporary table."""
+        """The rules that no row has broken so far, by the name of the temporary table."""
         self._created = list[str]()
         self.findings = list[Finding]()
 

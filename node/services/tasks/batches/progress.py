@@ -60,7 +60,7 @@ class TaskBatchReading(msgspec.Struct, kw_only=True):
 
     Attributes:
         status: None if it surely has no task. While the counts are incomplete, even an unknown batch has a status.
-        open_nodes: Those that have reported tasks that have not ended.
+        open_nodes: The nodes that have reported tasks that have not ended.
         has_enough_answers: See `have_enough_nodes_answered`.
         newest_ms: When its last submission was created.
         cancelled_ms: When the whole batch was last cancelled, or 0.

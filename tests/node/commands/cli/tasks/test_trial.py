@@ -123,7 +123,7 @@ class ShortNameTransform(Transform):
 
 @pytest.fixture
 def plugins(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those of this environment, and the three above."""
+    """Register the plugins of this environment, and the three of this module."""
     registry = Registry.from_entry_points()
     registry.add("source", "leaky", PasswordLeakingSource)
     registry.add("source", "loopback", LoopbackSource)
