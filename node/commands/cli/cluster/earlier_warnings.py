@@ -107,7 +107,7 @@ def _refuses_repeated_table(task: Task, name: str) -> bool:
     if streams.merge_stream_rules(spec, name).mode:
         return False
     try:
-        streams.refuse_repeated_rows(spec, StreamPlan(name=name, warnings=(streams.REPEATED_ROWS,)))
+        streams.refuse_repeated_rows(spec, StreamPlan(name=name, warnings=[streams.REPEATED_ROWS]))
     except Permanent:
         return True
     return False
