@@ -377,7 +377,7 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     columns: str = ""
     """Internal. A digest of the columns that the plan has seen, for a source that checks them in each shard."""
     has_new_columns: bool = False
-    """Internal. Set by the node: a plan has found new columns in the source, and has warned if it had to."""
+    """Internal. It is never set, and only keeps its place in stored plans."""
 
 
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -61,7 +61,13 @@ from plugins.mongodb.values import (
     to_position,
 )
 from plugins.shared.options.kinds import LOGIN
-from plugins.shared.reading.boundary import BoundaryRows, BoundaryState, find_future_limit, plan_boundary
+from plugins.shared.reading.boundary import (
+    BoundaryRows,
+    BoundaryState,
+    find_future_limit,
+    find_restore_doubt,
+    plan_boundary,
+)
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import move_cursor_to, run_async_search, search_late_rows
 from plugins.shared.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
@@ -227,6 +233,8 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         if since.keyed:
             return [msgspec.structs.replace(window, horizon=horizon, left_out=0, start=start)]
 
+        if doubt := find_restore_doubt(since, top, last, collection.name):
+            self.context.report(doubt)
         window.left_out = await self._count_left_out(reader, request, since)
         documents = BoundaryRows(
             since, window.bound, last, future_start=highest.find_future_start(since), late_start=start

@@ -18,7 +18,7 @@ from collect_node.plugin import (
     about,
 )
 from plugins.catalog.capabilities import HandlesFutureTimes, ListsColumns
-from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit
+from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit, find_restore_doubt
 from plugins.shared.reading.overlap import move_cursor_to, run_search, search_late_rows
 from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
 from plugins.shared.tables.names import select_plain_names
@@ -107,6 +107,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
             return cursor.plan_window(highest, max_time, last, run_search(search, cursor.read_window))
 
         end, boundary = await self._db.run(plan_window)
+        if doubt := find_restore_doubt(since, self.highest_cursor, last, name):
+            self.context.report(doubt)
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
         if loss := boundary.describe_loss(name, since.field):

@@ -45,8 +45,7 @@ def test_the_listed_privileges_are_enough(base: ScratchDatabase, job: str) -> No
     def copy_after(*changes: str, options: tuple[str, ...] = ()) -> None:
         base.run(*(change.format(table=table, rows=rows) for table, rows in SIZES.items() for change in changes))
         warnings = read_result(*urls, *JOBS[job], *options).warnings
-        # MySQL shows that to no user, whatever its privileges.
-        assert [text for text in warnings if "which rows open transactions have written" not in text] == []
+        assert warnings == []
         for table in SIZES:
             query = f"SELECT * FROM {table} ORDER BY id"
             assert sink.fetch_rows(query) == base.fetch_rows(query)

@@ -22,7 +22,7 @@ from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from tests.node.running import RunningNode, wait_until_ready
-from tests.plugins.databases import ScratchDatabase
+from tests.plugins.databases import ScratchDatabase, query_sqlite
 from tests.plugins.http_server import serve_api
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -168,17 +168,44 @@ async def open_ids(request: pytest.FixtureRequest, node: RunningNode, kind: str)
 
 
 @pytest.mark.parametrize("keyed", [False, True])
-@pytest.mark.parametrize("kind", ["sql", "streams", "sqlalchemy", "mongodb", "http"])
-@pytest.mark.campaign("mongodb-True", "streams-True", "sqlalchemy-True", "sql-False")
-async def test_a_source_that_went_back_is_reported(
-    request: pytest.FixtureRequest, running: RunningNode, client: AsyncClient, kind: str, keyed: bool
-) -> None:
+@pytest.mark.parametrize("kind", ["sql", "streams", "sqlalchemy", "mongodb"])
+@pytest.mark.parametrize("lag", [{}, {"lag": 3}], ids=["overlap", "lag"])
+@pytest.mark.core("overlap-*")
+async def test_a_database_that_went_back_is_mended(request, running, client, kind, keyed, lag):
+    """Each row arrives once, whether it is late or follows a restore."""
     async with open_ids(request, running, kind) as (source, set_ids):
+        spec = build_spec(source, mode="incremental", incremental={"field": "id", "start": 5} | lag)
+        name = spec["name"]
+        table = "{stream}" if kind == "streams" else "t"
+        mode = {"mode": "upsert", "key": ["id"]} if keyed else {"mode": "append"}
+        spec["sink"] = {"plugin": "sql", "path": f"{name}.db", "table": table} | mode
+
+        async def run_with(*ids):
+            set_ids(list(ids))
+            await client.run(name, timeout=HANG_TIMEOUT)
+            assert not (await client.get_task(name)).warnings
+            return [key for (key,) in query_sqlite(running.root / f"{name}.db", "SELECT id FROM t ORDER BY id")]
+
+        set_ids([1])
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
+        assert await run_with(10, 100) == [10, 100]
+        assert await run_with(2, 10, 98, 100) == [10, 98, 100], "a late row, but none below `start`"
+        assert await run_with() == [10, 98, 100]
+        assert await run_with(10, 99) == [10, 98, 99, 100]
+        assert await run_with(10) == [10, 98, 99, 100]
+        assert await run_with(10, 11) == [10, 11, 98, 99, 100]
+        assert await run_with(10, 11, 12, 200) == [10, 11, 12, 98, 99, 100, 200]
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+async def test_an_api_that_went_back_is_reported(
+    request: pytest.FixtureRequest, running: RunningNode, client: AsyncClient, keyed: bool
+) -> None:
+    async with open_ids(request, running, "http") as (source, set_ids):
         spec = build_spec(source, mode="incremental", incremental={"field": "id", "start": 5})
         name = spec["name"]
         if keyed:
             spec["sink"] = {"plugin": "sql", "path": f"{name}.db", "table": "t", "mode": "upsert", "key": ["id"]}
-            spec["sink"] |= {"table": "{stream}"} if kind == "streams" else {}
             spec["incremental"]["lag"] = 3
 
         async def run_with(*ids: int) -> str:
@@ -202,11 +229,6 @@ async def test_a_source_that_went_back_is_reported(
         warning = await run_with(10)
         await client.apply(spec | {"expect": {"dismiss": re.findall(r'"(rewind-\w+)"', warning)}})
         assert not await run_with(10)
-        if kind != "http":  # it keeps no state
-            assert "new rows below the cursor" in await run_with(10, 11)
-            assert "new rows below the cursor" in await run_with(10, 11, 200), "the copy still lacks the row"
-            await client.run(name, full_refresh=True, yes=True, timeout=HANG_TIMEOUT)
-            assert not await run_with(10, 11, 200)
 
 
 async def test_a_redis_stream_that_went_back_is_reported(client: AsyncClient, redis: str) -> None:

@@ -3,10 +3,10 @@
 from collections.abc import Awaitable, Callable, Sequence
 
 from node.execution.checks import (
-    cursor_gaps,
     empty_input,
     lost_messages,
     missing_cursor,
+    new_columns,
     partial_partitions,
     plan_size,
     replaced_server,
@@ -34,7 +34,7 @@ BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
     replaced_server.check_planned_server,
     rewinds.check_planned_rewind,
     lost_messages.check_lost_messages,
-    cursor_gaps.check_planned_gaps,
+    new_columns.check_new_columns,
 )
 BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,

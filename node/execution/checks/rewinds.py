@@ -1,12 +1,14 @@
 """Decides whether a source went back: it has rows, and its highest cursor value is below the task's cursor.
 
-That happens when it is restored from a backup, and its new rows are then missed. It also happens when the newest row is
-deleted, so it is a warning that the user can dismiss. The warning ends when the source reaches the cursor again, unless
-a run has seen it rise below the cursor: those rows are missing for good.
+That happens when its newest row is deleted, and when it is restored from a backup. A database then goes on from its
+highest value, unless `jobs.restored_source` stops it. It gets no warning, but `on_delete` waits.
+
+Any other source would miss its new rows below the cursor, so it gets a warning that the user can dismiss. The warning
+ends when the source reaches the cursor again, unless a run has seen it rise below the cursor, and has missed rows.
 
 The text has no values of records, so a site may pass on its `Notice.summary`.
 
-The warnings of `lost_messages` and `cursor_gaps` last and are dismissed in the same way.
+The warnings of `lost_messages` last and are dismissed in the same way.
 """
 
 from collections.abc import Callable, Sequence
@@ -38,6 +40,7 @@ class Rewind(msgspec.Struct, frozen=True):
         highest: The highest value that the last run has seen in the source.
         has_missed: Whether the source has since got new rows below `cursor`, which the task does not read.
         dismissed: The id of the warning that the user has dismissed, if any.
+        is_mended: Whether the runs read the new rows below `cursor`.
 
     """
 
@@ -45,6 +48,7 @@ class Rewind(msgspec.Struct, frozen=True):
     highest: Any
     has_missed: bool = False
     dismissed: str = ""
+    is_mended: bool = False
 
 
 def check_planned_rewind(run: PlannedRun) -> None:
@@ -56,6 +60,15 @@ def check_planned_rewind(run: PlannedRun) -> None:
     if rewind is not None:
         name = _name_warning(rewind, info.stream_name)
         run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
+
+
+def has_newly_gone_back(info: JobInfo, highest: Any) -> bool:
+    """Check whether the source's highest cursor value is below that from which the last run has gone on."""
+    cursor = info.job.cursor
+    if ordering.to_sort_key(cursor) is None or not is_below(highest, cursor):
+        return False
+    last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
+    return last is None or not last.is_mended or last.cursor != cursor or is_below(highest, last.highest)
 
 
 def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
@@ -85,10 +98,11 @@ def check_rewind(info: JobInfo, highest: Any, report: Callable[[NoticeText], Non
     last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
     rewind = _find_rewind(info.job.cursor, highest, last, info.stream_name)
     if rewind is not None:
+        rewind = replace(rewind, is_mended=info.source_class.deduplicates_overlap)
         name = _name_warning(rewind, info.stream_name)
         if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(info)}:
             rewind = replace(rewind, dismissed=name)
-        else:
+        elif rewind.has_missed or not rewind.is_mended:
             report(_format_warning(info, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
@@ -134,7 +148,8 @@ def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) ->
         return None
     if last is None or last.cursor != cursor:
         return Rewind(cursor, highest)
-    return replace(last, highest=highest, has_missed=last.has_missed or is_below(last.highest, highest))
+    has_missed = last.has_missed or (is_below(last.highest, highest) and not last.is_mended)
+    return replace(last, highest=highest, has_missed=has_missed)
 
 
 def _name_warning(rewind: Rewind, stream: str) -> str:

@@ -598,6 +598,11 @@ class NameBinder:
                 self._record_columns(stream, [_name_order(first, second)])
         self._checked_orders.add((stream, *columns))
 
+    def holds_column(self, stream: str, name: str) -> bool:
+        """Check whether a column of the transformed rows is kept from the sinks until the user accepts it."""
+        is_new = bool(self._list_earlier_columns(stream)) and name not in self._list_known_fields(stream)
+        return is_new and self._holds_columns(stream) and name not in self.describe_stream(stream).named
+
     def _holds_columns(self, stream: str) -> bool:
         return self.hides and not self.describe_stream(stream).evolves
 

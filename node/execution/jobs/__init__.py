@@ -26,6 +26,9 @@
     probe              tests a connection
     source_tables      lists the tables from which a task can choose
     planning           plans a run: its streams and their shards
+    restored_source    stops a table whose source has gone back and contradicts the copy
+    column_filling     fills the new columns of a source in the rows that were copied before
+    earlier_rows       reads rows below the cursor again, for these two
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins
     batch_keys         learns a stream's key from an outside source that declares it only in its batches

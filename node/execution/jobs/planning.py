@@ -32,7 +32,7 @@ from collect_node.plugin import (
 from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan, JobStep
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
-from node.execution.checks.cursor_gaps import mark_new_columns
+from node.execution.checks.new_columns import NewColumns, can_fill_columns, find_new_columns
 from node.execution.checks.plan_size import check_plan_size
 from node.execution.checks.replaced_server import needs_server_id
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
@@ -43,9 +43,11 @@ from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.batch_keys import needs_batch_key, plan_with_batch_key
+from node.execution.jobs.column_filling import fill_new_columns
 from node.execution.jobs.full_sweeps import compare_with_twin_cursor
 from node.execution.jobs.merged_tables import check_merged_tables
 from node.execution.jobs.omissions import report_omitted_tables
+from node.execution.jobs.restored_source import refuse_restored_source
 from node.execution.jobs.shard_size import choose_shard_bytes
 from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
@@ -66,6 +68,7 @@ from plugins.catalog.capabilities import (
     HasReferences,
     HasTimeZone,
     IdentifiesServer,
+    ListsColumns,
     OpensAtPosition,
     ReadsOffsets,
     ReadsSmallStreams,
@@ -384,6 +387,9 @@ class RunPlanner:
                 for sink_index in range(len(info.spec.sink))
             ]
             bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
+            await self._control.wait_interruptibly(lambda: self._review_earlier_rows(plugins, source, sinks))
+            if self._control.stop_reason is not None:
+                raise PlanInterrupted
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
                     self.step = info.name_sink_step(index)
@@ -391,6 +397,15 @@ class RunPlanner:
                     await adopt_copied_stream(self._plugins.notices, plugins, sink, agreed, plan.shards)
                     return agreed
         return plan
+
+    async def _review_earlier_rows(self, plugins: JobPlugins, source: Source, sinks: Sequence[Sink]) -> None:
+        """Stop if the source was restored, and fill its new columns in the rows that the sinks have."""
+        self.step = self._source_step
+        await refuse_restored_source(plugins, source)
+        columns = find_new_columns(plugins, source) if isinstance(source, ListsColumns) else NewColumns()
+        if columns.names and can_fill_columns(plugins.info):
+            await fill_new_columns(plugins, source, sinks, columns)
+            self._plugins.notices.adopt_messages(plugins.notices)
 
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         info = plugins.info
@@ -434,9 +449,7 @@ class RunPlanner:
         for check in BEFORE_RUN:
             check(run)
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
-        return FixedPlan(
-            tuple(mark_new_columns(run)), job.since, run.state, schema, (job.stream,) if job.stream else ()
-        )
+        return FixedPlan(tuple(shards), job.since, run.state, schema, (job.stream,) if job.stream else ())
 
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int, source: Source) -> AsyncIterator[Sink]:

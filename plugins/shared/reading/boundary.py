@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering
 from collect_node._data.values import to_json_value
 from collect_node._plugin.notices import NoticeText
-from collect_node._plugin.outcomes import BOUNDARY_ROWS
+from collect_node._plugin.outcomes import BOUNDARY_ROWS, RESTORED_SOURCE
 from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Position, Since
 from collect_node.plurals import format_count
@@ -46,8 +46,6 @@ MAX_RANGES = 250
 """The most ranges in `Keys`. Each becomes a condition of a statement."""
 MAX_DIGESTS = 50_000
 """The most digests in `Keys`. They take 400 kB in the plan of the run."""
-LATE_ARRIVALS = 0.25
-"""The share by which an overlap may exceed that, because rows have arrived since it was measured."""
 DIGEST_BYTES = 6
 """With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
 MAX_AHEAD = timedelta(days=8)
@@ -202,6 +200,9 @@ class BoundaryRows:
 
         # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
+        self.is_at_rest = future_start is None and ordering.to_sort_key(bound) == ordering.to_sort_key(last_state.value)
+        if self.is_at_rest and late_start is None and not since.has_lag:  # for example, the table is empty for now
+            late_start = last_state.low
         for start in (future_start, late_start):
             if is_below(start, self.bound_group.first_value):
                 self.bound_group.low = start
@@ -247,7 +248,8 @@ class BoundaryRows:
         rows = self.at_bound
         if not self._has_late_start or self.bound_group.low is None:
             return rows.compact_keys()
-        if rows.count > min(MAX_KEYS, MAX_DIGESTS * (1 + LATE_ARRIVALS)):
+        # `MAX_DIGESTS` rows may be in the overlap. Those in the future, and those that have just arrived, come on top.
+        if rows.count > MAX_KEYS:
             return None
 
         keys = rows.keys
@@ -332,6 +334,8 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
         last_state = replace(last_state, ties=None, checksum=None)
     rows.apply_marks(last_state.ties or "")
     groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
+    if rows.is_at_rest:
+        _keep_vanished_rows(state, last_state)
 
     # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
     if rows.has_overlap and groups and groups[0].keys is None:
@@ -352,6 +356,21 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
         unidentified += _count_unidentified_rows(rows.null_cursor, collected, last_state.null_cursor_count)
         groups += _group_new_rows(KeyGroup(None, None), rows.null_cursor, collected, state.null_cursor)
     return BoundaryPlan(state, groups, unidentified, overflowed)
+
+
+def find_restore_doubt(since: Since, highest: Any, last_state: BoundaryState, source: str) -> NoticeText | None:
+    """Return a doubt if all rows of the last overlap are gone, and new rows may have taken lower numbers.
+
+    No note tells these from collected rows. A time needs no such doubt, because it does not go back with its source.
+    """
+    is_counter = ordering.get_domain(highest) == ordering.NUMBER and not ordering.guess_units_per_second(highest)
+    if since.keyed or since.has_lag or not (is_counter and is_below(highest, last_state.low)):
+        return None
+    return replace(RESTORED_SOURCE, table=source).attach(
+        f"the source seems to be restored from a backup: its newest rows are gone, and its highest {since.field!r} is "
+        "far below the cursor",
+        ("save the rows that only the copy has. To take those of the source, ", Rerun()),
+    )
 
 
 def _plan_rows_at_cursor(
@@ -378,6 +397,18 @@ def _plan_rows_at_cursor(
     is_bound_at_cursor = ordering.to_sort_key(state.value) == cursor and not rows.has_overlap
     all_keys = state.ties if is_bound_at_cursor else None
     return _group_new_rows(rows.cursor_group, rows.at_cursor, collected, all_keys), unidentified, False
+
+
+def _keep_vanished_rows(state: BoundaryState, last_state: BoundaryState) -> None:
+    """Keep noting the rows that have left an overlap which has not moved. They return if the table is being rebuilt."""
+    has_moved = state.low is None or last_state.low is None or is_below(last_state.low, state.low)
+    if has_moved or not (isinstance(state.ties, str) and isinstance(last_state.ties, str)):
+        return
+    noted = _split_digests(last_state.ties)
+    new = _split_digests(state.ties) - noted
+    if len(noted) + len(new) <= MAX_KEYS:
+        state.ties = last_state.ties + "".join(sorted(new))
+        state.tie_count = max(state.tie_count or 0, (last_state.tie_count or 0) + len(new))
 
 
 def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
@@ -424,10 +455,14 @@ def _hash_key(key: Position) -> str:
     return base64.b64encode(digest).decode()
 
 
+def _split_digests(keys: str) -> set[str]:
+    size = len(_hash_key(None))
+    return {keys[start : start + size] for start in range(0, len(keys), size)}
+
+
 def _build_membership_test(keys: Keys) -> Callable[[Position], bool]:
     if isinstance(keys, str):
-        size = len(_hash_key(None))
-        digests = {keys[start : start + size] for start in range(0, len(keys), size)}
+        digests = _split_digests(keys)
         return lambda key: bool(digests) and _hash_key(key) in digests
     listed = {repr(key) for low, high in keys for key in ([low] if low == high else range(low, high + 1))}
     return lambda key: repr(key) in listed

@@ -8,7 +8,7 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since
-from plugins.shared.reading.boundary import BoundaryState
+from plugins.shared.reading.boundary import BoundaryState, find_restore_doubt
 from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue
 from plugins.shared.reading.overlap import Search, search_late_rows
 from plugins.sql.database import Database
@@ -118,6 +118,8 @@ class IncrementalPlanner:
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
         """Return the shards of one table. `splits`: cut many rows into ranges of the key."""
         last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
+        if not bound.is_held and (doubt := find_restore_doubt(self.since, bound.present, last, table.name)):
+            self.plugin.report(doubt)
         plans, boundary = await plan_incremental_shards(
             self.db, table, self.request, bound, last, late_start=self._late_starts.get(table.name), splits=splits
         )

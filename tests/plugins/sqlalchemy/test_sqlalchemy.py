@@ -48,7 +48,6 @@ from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.sqlalchemy.state import SinkTableState, define_tables
-from tests.support.spec_checker import make_checker, make_task
 from tests.support.sqlalchemy_databases import URL, Database
 
 pytestmark = [
@@ -427,13 +426,6 @@ async def test_the_rules_of_the_node_apply(isolated: bool, code: str) -> None:
         await source.check_connection()
     await source.shutdown()
     assert refused.value.code == code
-
-
-@pytest.mark.parametrize("lag", [{}, {"lag": "5m"}])
-def test_a_task_without_lag_gets_a_warning(lag: dict[str, str]) -> None:
-    task = make_task({"source": {"plugin": "sqlalchemy", "url": URL, "table": "t"}})
-    checked = make_checker().check_task_object(task | {"mode": "incremental", "incremental": {"field": "seen"} | lag})
-    assert any("open transactions" in hint for hint in checked.hints) == (not lag)
 
 
 async def test_a_silent_server_is_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:

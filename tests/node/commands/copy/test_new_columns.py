@@ -1,52 +1,111 @@
-"""A new column of an incremental copy gives a warning only if the copy lacks values of the source."""
+"""A new column of an incremental source is filled in the rows that were copied before."""
 
+import uuid
 from pathlib import Path
 
 import pytest
+from pymongo import MongoClient
 
-from plugins.sql.reading.new_columns import MAX_SEARCHED_ROWS
-from tests.node.commands.copy.copy_warnings import copy_afresh, select_messages
+from node.execution.jobs.column_filling import MAX_FILLED_ROWS
+from tests.node.commands.copy.conftest import read_result
+from tests.node.commands.copy.copy_warnings import copy_afresh
 from tests.plugins.databases import open_session, query_sqlite
 
 pytestmark = pytest.mark.slow
 
-GAP = "are NULL in the earlier rows: "
+SOURCE = Path("in.db")
+FILLED = "new columns were filled in "
+UNFILLED = "are NULL in the earlier rows: "
 
 
-@pytest.mark.parametrize("options", [(), ("--table", "t", "--write-mode", "append")])
-@pytest.mark.parametrize("server", [pytest.param("sqlite", marks=pytest.mark.core), "postgresql", "mariadb"])
-def test_only_columns_with_missing_values_are_named(
-    server: str, options: tuple[str, ...], request: pytest.FixtureRequest
-) -> None:
-    with open_session(request, server, Path.cwd()) as source:
-        command = (source.url, "out.db", "--incremental", "n", *options)
-        source.run("CREATE TABLE t (id int PRIMARY KEY, n int)")
-        source.run("INSERT INTO t VALUES (1, 1), (2, 2)")
+def create_source():
+    query_sqlite(SOURCE, "CREATE TABLE t (id integer PRIMARY KEY, n int, name text)")
+    query_sqlite(SOURCE, "INSERT INTO t VALUES (1, 1, 'a'), (2, 2, 'b'), (3, 3, 'c')")
+
+
+def add_column():
+    query_sqlite(SOURCE, "ALTER TABLE t ADD currency text DEFAULT 'EUR'")
+
+
+@pytest.mark.parametrize("tables", [(), ("--table", "t")], ids=["all", "one"])
+@pytest.mark.parametrize("server", ["sqlite", "postgresql", "mariadb"])
+@pytest.mark.core("sqlite-all", "postgresql-one")
+def test_only_the_new_columns_of_stored_rows_are_filled(server, tables, request):
+    Path("sink").mkdir()
+    with open_session(request, server, Path.cwd()) as source, open_session(request, server, Path("sink")) as sink:
+        command = (source.url, sink.url.replace("source.db", "sink/source.db"), "--incremental", "n", *tables)
+        source.run("CREATE TABLE t (id int PRIMARY KEY, n int, name varchar(9) NOT NULL, at timestamp(6) NULL)")
+        source.run("INSERT INTO t VALUES (1, 1, 'a', '2024-01-31 10:00:00.25'), (2, 2, 'b', NULL), (3, 3, 'c', NULL)")
         copy_afresh(*command)
-
         source.run("ALTER TABLE t ADD unused int")
-        assert copy_afresh(*command) == []
+        assert FILLED not in str(read_result(*command).notes)
 
-        columns = {"at_cursor": 2, "below": 1, "later": 3}
-        source.run("INSERT INTO t VALUES (3, 3, NULL)")
-        for column, key in columns.items():
-            source.run(f"ALTER TABLE t ADD {column} int")
-            source.run(f"UPDATE t SET {column} = 7 WHERE id = {key}")
-        for _ in range(2):
-            named = select_messages(copy_afresh(*command), GAP)
-            missing = [name for name in columns if not query_sqlite(Path("out.db"), f"SELECT 1 FROM t WHERE {name}")]
-            assert named == [", ".join(missing)]
+        sink.run("DELETE FROM t WHERE id = 2")
+        sink.run("UPDATE t SET name = 'mine' WHERE id = 1")
+        source.run("ALTER TABLE t ADD price decimal(9, 2) DEFAULT 1.25")
+        source.run("INSERT INTO t (id, n, name) VALUES (4, 4, 'd')")
+        result = read_result(*command)
 
-        query_sqlite(Path("out.db"), "ALTER TABLE t DROP later")
-        source.run("INSERT INTO t (id, n) VALUES (4, 4)")
-        assert "later" in select_messages(copy_afresh(*command), GAP)
+        assert f"{FILLED}2 earlier rows: price" in str(result.notes)
+        assert all("stay deleted" in text for text in result.warnings)
+        query = "SELECT id, n, at, price FROM t WHERE id <> 2 ORDER BY id"
+        assert sink.run(query) == source.run(query)
+        assert [name for (name,) in sink.run("SELECT name FROM t ORDER BY id")] == ["mine", "c", "d"]
+        assert FILLED not in str(read_result(*command).notes)
 
 
-def test_a_table_that_is_too_large_to_search_warns_once() -> None:
-    numbers = f"WITH s(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n < {MAX_SEARCHED_ROWS}) SELECT n FROM s"
-    query_sqlite(Path("in.db"), f"CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t {numbers}")
+@pytest.mark.core
+def test_a_collection_is_filled_under_the_name_after_the_transforms(mongodb):
+    database = f"d{uuid.uuid4().hex}"
+    rename = 'transform=[{"plugin": "fields", "rename": {"name": "label"}}]'
+    command = ("in.db", f"{mongodb}/{database}", "--table", "t", "--incremental", "n", "--set", rename)
+    create_source()
+    read_result(*command)
+
+    add_column()
+    assert read_result(*command).warnings == []
+    with MongoClient(mongodb, directConnection=True) as client:
+        found = [(row["id"], row["label"], row["currency"]) for row in client[database].t.find().sort("id")]
+    assert found == [(1, "a", "EUR"), (2, "b", "EUR"), (3, "c", "EUR")]
+
+
+@pytest.mark.core
+def test_a_column_that_a_mask_holds_back_is_filled_once_it_is_accepted():
+    mask = 'transform=[{"plugin": "fields", "mask": {"name": "redact"}}]'
+    command = ("in.db", "out.db", "--table", "t", "--incremental", "n", "--set", mask)
+    create_source()
+    read_result(*command)
+
+    add_column()
+    for _ in range(2):
+        assert "held back" in str(read_result(*command).warnings)
+        assert "currency" not in str(query_sqlite(Path("out.db"), "PRAGMA table_info(t)"))
+
+    read_result(*command, "--accept-new")
+    rows = query_sqlite(Path("out.db"), "SELECT currency, name IN ('a', 'b', 'c') FROM t")
+    assert rows == [("EUR", 0)] * 3
+
+
+@pytest.mark.core
+def test_an_append_is_a_history_and_gets_a_note():
+    command = ("in.db", "out.db", "--table", "t", "--incremental", "n", "--write-mode", "append")
+    create_source()
+    read_result(*command)
+
+    add_column()
+    result = read_result(*command)
+    assert (result.warnings, f"{UNFILLED}currency" in str(result.notes)) == ([], True)
+    assert query_sqlite(Path("out.db"), "SELECT count(*) FROM t") == [(3,)]
+
+
+def test_a_large_copy_is_partial_once():
+    numbers = f"WITH s(n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n < {MAX_FILLED_ROWS}) SELECT n FROM s"
+    query_sqlite(SOURCE, f"CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t {numbers}")
     command = ("in.db", "out.duckdb", "--table", "t", "--incremental", "id")
     copy_afresh(*command)
 
-    query_sqlite(Path("in.db"), "ALTER TABLE t ADD note TEXT")
-    assert [select_messages(copy_afresh(*command), GAP) for _ in range(2)] == [["note"], []]
+    add_column()
+    message = read_result(*command, code=3).error.message
+    assert f"{UNFILLED}currency" in message
+    assert "--reload" in message
+    assert copy_afresh(*command) == []

@@ -1,43 +1,85 @@
-"""An incremental copy reports a source that went back, and the printed remedy dismisses that."""
+"""An incremental copy goes on if its source has lost its newest rows, and stops if they contradict the copy."""
 
-import contextlib
-import re
-import sqlite3
 from pathlib import Path
 
+import duckdb
 import pytest
 
-from tests.node.commands.copy.conftest import read_result
+from tests.node.commands.copy.conftest import read_error, read_result
 from tests.plugins.databases import query_sqlite
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
-def test_the_warning_is_dismissed_without_starting_over() -> None:
-    command = ("a.db", "b.db", "--table", "t", "--incremental", "id")
-    with contextlib.closing(sqlite3.connect("a.db", isolation_level=None)) as db:
-        db.executescript("CREATE TABLE t (id integer PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
-        read_result(*command)
-        db.execute("DELETE FROM t WHERE id = 2")
-    (remedy,) = re.findall(r"went back.* add (--set \S+);", " ".join(read_result(*command).warnings))
-    assert read_result(*command, *remedy.split()).warnings == []
-    assert read_result(*command).warnings == []
-    with contextlib.closing(sqlite3.connect("b.db")) as db:
-        assert db.execute("SELECT id FROM t").fetchall() == [(1,), (2,)]
+SOURCE = Path("a.db")
 
 
-@pytest.mark.slow
-def test_the_remedy_of_an_upsert_keeps_the_rows_that_the_source_has_lost() -> None:
-    command = ("a.db", "b.db", "--table", "t", "--incremental", "id")
-    source = Path("a.db")
-    query_sqlite(source, "CREATE TABLE t (id integer PRIMARY KEY); INSERT INTO t VALUES (1), (9)")
+def create_source(rows):
+    query_sqlite(SOURCE, f"CREATE TABLE t (id integer PRIMARY KEY, at integer, note text); INSERT INTO t VALUES {rows}")
+
+
+def read_copy(sink="b.db"):
+    if sink == "b.db":
+        return query_sqlite(Path(sink), "SELECT id, note FROM t ORDER BY id")
+    return duckdb.sql("SELECT id, note FROM 'lake/**/*.parquet' ORDER BY id").fetchall()
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("tables", [(), ("--table", "t")])
+def test_deleting_the_newest_row_stops_nothing(tables):
+    command = ("a.db", "b.db", *tables, "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'b'), (9, 0, 'c')")
     read_result(*command)
-    query_sqlite(source, "DELETE FROM t WHERE id = 9")
-    read_result(*command)
-    query_sqlite(source, "INSERT INTO t VALUES (2)")
-    [warning] = read_result(*command).warnings
-    [remedy] = re.findall(r"to copy all rows again.* (--[a-z-]+)", warning)
 
-    assert read_result(*command, remedy).warnings == []
-    query_sqlite(source, "INSERT INTO t VALUES (3)")
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id = 9")
     assert read_result(*command).warnings == []
-    assert query_sqlite(Path("b.db"), "SELECT id FROM t ORDER BY id") == [(1,), (2,), (3,), (9,)]
+    query_sqlite(SOURCE, "INSERT INTO t VALUES (3, 0, 'd')")
+    assert read_result(*command).warnings == []
+    assert read_copy() == [(1, "a"), (2, "b"), (3, "d"), (9, "c")]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("sink", ["b.db", "lake/"])
+def test_an_id_that_is_given_out_again_stops_the_copy(sink):
+    command = ("a.db", sink, "--table", "t", "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
+    read_result(*command)
+
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1; INSERT INTO t VALUES (2, 0, 'new')")
+    for _ in range(2):
+        code, message = read_error(*command)
+        assert (code, "expect.dismiss=restored-source" in message) == ("doubt", True)
+    assert read_copy(sink) == [(1, "a"), (2, "lost"), (3, "lost")]
+
+
+@pytest.mark.core
+def test_an_older_version_stops_the_copy_until_it_is_reloaded():
+    command = ("a.db", "b.db", "--incremental", "at")
+    create_source("(1, 7, 'edited'), (2, 2, 'b')")
+    read_result(*command)
+
+    query_sqlite(SOURCE, "UPDATE t SET at = 1, note = 'old' WHERE id = 1")
+    assert "older version" in read_error(*command)[1]
+    assert read_copy() == [(1, "edited"), (2, "b")]
+
+    read_result(*command, "--reload")
+    assert (read_result(*command).warnings, read_copy()) == ([], [(1, "old"), (2, "b")])
+
+
+def test_a_newer_version_below_the_cursor_is_copied():
+    command = ("a.db", "b.db", "--table", "t", "--incremental", "at")
+    create_source("(1, 1, 'a'), (2, 9, 'b')")
+    read_result(*command)
+
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id = 2; UPDATE t SET at = 2, note = 'edited'")
+    assert (read_result(*command).warnings, read_copy()) == ([], [(1, "edited"), (2, "b")])
+
+
+@pytest.mark.core
+def test_an_append_stops_if_all_noted_rows_are_gone():
+    command = ("a.db", "lake/", "--table", "t", "--incremental", "id")
+    create_source(", ".join(f"({number}, 0, '')" for number in range(1, 1100)))
+    read_result(*command)
+
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 10")
+    assert "far below the cursor" in read_error(*command)[1]
+    read_result(*command, "--set", "expect.dismiss=restored-source")

@@ -117,7 +117,7 @@ def test_the_first_value_of_a_null_field_leaves_no_gap(url: str, copy: Any) -> N
     copy(*command)
 
     serve_rows({"id": 2, "closed": 7, "owner": "ann"})
-    assert select_messages(copy(*command), "are NULL in the earlier rows: ") == ["owner"]
+    assert copy(*command) == [], "a new field of an API says nothing about its earlier rows"
 
 
 @pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering
 from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan, Since
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.shared.reading import boundary
+from plugins.shared.reading import boundary, overlap
 from plugins.sql.database import Database
 from plugins.sql.reading import horizon, scan, source
 from plugins.sql.reading.cursor_boundary import find_max_value
@@ -161,6 +161,7 @@ async def test_too_many_rows_at_the_cursor_raise_an_alert(
     """If a run cannot note their keys, the next one says that it misses a row."""
     for name, limit in limits.items():
         monkeypatch.setattr(boundary, name, limit)
+    monkeypatch.setattr(overlap, "MAX_NOTED_ROWS", 2)
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 5), (3, 5), (5, 5)")
     assert await task.collect() == [1, 3, 5]
     assert await task.collect() == []
@@ -326,6 +327,7 @@ async def test_a_future_row_does_not_limit_the_rows_of_a_run(
 ) -> None:
     """Each run finds more new rows below the cursor than it can note."""
     monkeypatch.setattr(boundary, "MAX_KEYS", 5)
+    monkeypatch.setattr(overlap, "MAX_NOTED_ROWS", 2)
     now = datetime.now(UTC).replace(tzinfo=None)
     task.run("CREATE TABLE t (id int PRIMARY KEY, at timestamp(6))", f"{INSERT} (0, '{now + timedelta(hours=30)}')")
     assert await task.collect() == [0]
@@ -343,6 +345,7 @@ async def test_a_future_row_beside_a_bulk_load(
     task: IncrementalTask, monkeypatch: pytest.MonkeyPatch, key: str
 ) -> None:
     monkeypatch.setattr(boundary, "MAX_KEYS", 5)
+    monkeypatch.setattr(overlap, "MAX_NOTED_ROWS", 2)
     task.run(f"CREATE TABLE t (id int {key}, at timestamptz)", f"{INSERT} (0, now() + interval '5 hours')")
     for first in (10, 20):
         task.run(f"INSERT INTO t SELECT generate_series({first}, {first + 9}), now()")
@@ -443,3 +446,67 @@ async def test_a_writer_of_another_table_holds_nothing_back(
         slow.run("BEGIN")
         slow.run("INSERT INTO neighbour VALUES (1, 1)")
         assert await task.collect() == [1]
+
+
+# ---- late rows, without any option
+
+
+async def collect_new(task, known):
+    """Return the ids that a run adds to `known`. Unless the sink has a key, it must read no other."""
+    ids = await task.collect()
+    new = [number for number in ids if number not in known]
+    assert task.keyed or ids == new
+    known.update(ids)
+    return new
+
+
+@pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        ("timestamp(6)", ["'2024-01-31 09:00:00'", "'2024-01-31 09:55:01'", "'2024-01-31 10:00:00'"]),
+        ("date", ["'2024-01-02'", "'2024-01-30'", "'2024-01-31'"]),
+        ("int", [2, 1, 7000]),
+        ("varchar(9)", ["'k2'", "'k1'", "'k9'"]),
+    ],
+    ids=["time", "date", "number", "text"],
+)
+async def test_a_late_row_is_collected(task, kind, values, keyed):
+    old, late, newest = values
+    task.keyed = keyed
+    known = set()
+    task.run(f"CREATE TABLE t (id int PRIMARY KEY, at {kind})", f"{INSERT} (1, {old}), (3, {newest})")
+    assert await collect_new(task, known) == [1, 3]
+
+    task.run(f"{INSERT} (2, {late})")
+    task.hours_passed = 24
+    assert await collect_new(task, known) == [2]
+    assert await task.collect() == ([3] if keyed else []), "an upsert reads only the row at its cursor again"
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+async def test_an_edited_row_without_a_key_is_not_taken_for_a_late_one(task):
+    task.run("CREATE TABLE t (id int, at int, note int)", f"{INSERT} (1, 1, 0), (3, 3, 0), (9, 9, 0)")
+    assert await task.collect("UPDATE t SET note = 1 WHERE id = 1") == [1, 3, 9]
+
+    task.run("UPDATE t SET note = 2 WHERE id = 3", f"{INSERT} (2, 2, 0)")
+    assert await task.collect() == [2]
+    task.run(f"{INSERT} (4, 3, 0)")
+    assert await task.collect() == [4]
+    task.run("ALTER TABLE t ADD other int DEFAULT 5")
+    assert await task.collect() == []
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+async def test_the_rows_of_a_rebuilt_table_are_not_appended_again(task):
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 1), (2, 2), (5, 5)")
+    assert await task.collect() == [1, 2, 5]
+    for statement in ("DELETE FROM t", f"{INSERT} (1, 1)", f"{INSERT} (2, 2), (5, 5)"):
+        task.run(statement)
+        assert await task.collect() == []
+
+    task.run(f"{INSERT} (3, 3)")
+    assert await task.collect() == [3]
+    assert not task.alerts
