@@ -188,7 +188,8 @@ sim-mutants: $(VENV)/ready
 chaos: $(VENV)/ready demo-sites stress
 	CAMPAIGN=1 $(PYTEST) -m campaign --ignore=tests/scenarios/test_overload.py
 	CAMPAIGN=1 $(PYTEST) tests/sim/test_simulation.py tests/sim/test_drain.py tests/sim/test_regions.py tests/sim/test_regions_pause.py
-	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
+	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 \
+		LATE_SECONDS=60 LATE_ROWS_PER_SECOND=1000 $(BIN)/python -m pytest -q -s tests/scenarios/test_late_rows.py \
 		tests/scenarios/test_site_network.py tests/scenarios/test_many_tables.py tests/scenarios/test_single_tasks.py \
 		tests/node/commands/migrate/test_verdicts.py tests/node/commands/migrate/kill_chaos.py \
 		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py

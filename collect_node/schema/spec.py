@@ -103,9 +103,9 @@ class IncrementalSpec(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, 
     lag: Annotated[
         Seconds | None,
         about(
-            "How far each run goes back before the last value, to find rows that arrived late. "
-            "Every sink needs a `key`, unless the source is `sql` or `mongodb`.",
-            "1m",
+            "How far each run looks below the cursor for rows that arrived late. By default five minutes. "
+            "Every sink needs a `key`, unless the source is a database.",
+            "1h",
         ),
     ] = None
 

@@ -237,7 +237,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             self.context.report(doubt)
         window.left_out = await self._count_left_out(reader, request, since)
         documents = BoundaryRows(
-            since, window.bound, last, future_start=highest.find_future_start(since), late_start=start
+            since, window.bound, last, highest=top, future_start=highest.find_future_start(since), late_start=start
         )
         await find_boundary_documents(reader, self._user_filter, since.field, documents, max_time)
         boundary = plan_boundary(since, documents, last)

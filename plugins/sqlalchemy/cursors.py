@@ -120,6 +120,7 @@ class TableCursor:
             since,
             ordering.pick_higher(top, since.value),
             last,
+            highest=top,
             future_start=highest.find_future_start(since),
             late_start=late_start,
             columns="" if self._schema.key else hash_columns(self.key_names),

@@ -168,6 +168,7 @@ class BoundaryRows:
     Args:
         since: The cursor.
         bound: The highest value that the run collects.
+        highest: The highest value of the source, or None if it is empty.
         last_state: The state of the previous run.
         future_start: The overlap reaches at least down to this value, because the bound is in the future or held back.
         late_start: The result of `find_overlap_start`, which has made sure that these rows are not too many.
@@ -181,6 +182,7 @@ class BoundaryRows:
         bound: Any,
         last_state: BoundaryState,
         *,
+        highest: Any,
         future_start: Any = None,
         late_start: Any = None,
         columns: str = "",
@@ -200,7 +202,9 @@ class BoundaryRows:
 
         # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
-        self.is_at_rest = future_start is None and ordering.to_sort_key(bound) == ordering.to_sort_key(last_state.value)
+        # A source that has lost its newest rows is not at rest: it may give their keys to new rows.
+        has_same_bound = ordering.to_sort_key(bound) == ordering.to_sort_key(last_state.value)
+        self.is_at_rest = has_same_bound and future_start is None and not is_below(highest, bound)
         if self.is_at_rest and late_start is None and not since.has_lag:  # for example, the table is empty for now
             late_start = last_state.low
         for start in (future_start, late_start):

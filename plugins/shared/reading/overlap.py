@@ -161,6 +161,9 @@ def search_late_rows(
     if not can_be_compared:
         return None
 
+    if is_below(high, since.start):
+        high = since.start
+
     # A stated `lag` replaces the overlap, except while the source is behind the cursor.
     stored = msgspec.convert(request.source_state.get(OVERLAP_KEY.format(table)), Overlap | None)
     is_behind = is_below(high, since.value) or (stored is not None and stored.cursor is not None)

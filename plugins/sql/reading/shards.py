@@ -140,6 +140,7 @@ async def plan_incremental_shards(
             since,
             bound.value,
             last_state,
+            highest=bound.present,
             future_start=bound.find_future_start(last_state),
             late_start=late_start,
             columns=hash_columns(list(relation.columns)) if relation.keyless else "",

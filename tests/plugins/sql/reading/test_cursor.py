@@ -503,10 +503,14 @@ async def test_an_edited_row_without_a_key_is_not_taken_for_a_late_one(task):
 async def test_the_rows_of_a_rebuilt_table_are_not_appended_again(task):
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 1), (2, 2), (5, 5)")
     assert await task.collect() == [1, 2, 5]
-    for statement in ("DELETE FROM t", f"{INSERT} (1, 1)", f"{INSERT} (2, 2), (5, 5)"):
+    for statement in ("DELETE FROM t", f"{INSERT} (5, 5)", f"{INSERT} (1, 1), (2, 2)"):
         task.run(statement)
         assert await task.collect() == []
 
     task.run(f"{INSERT} (3, 3)")
     assert await task.collect() == [3]
+    task.run("DELETE FROM t WHERE id = 5")
+    assert await task.collect() == []
+    task.run(f"{INSERT} (5, 5)")
+    assert await task.collect() == [5], "the id of the newest row was given out again"
     assert not task.alerts
