@@ -673,8 +673,12 @@ def build_link_state(target: Any, response: HttpResponse) -> PageState:
 def find_id_field(rows: list[Any]) -> str:
     """Return the field that tells these rows apart, such as `id`; "" if they have none."""
     for name in _ID_FIELDS:
-        ids = {msgspec.json.encode(row[name]) for row in rows if isinstance(row, dict) and name in row}
-        if len(ids) == len(rows):
+        try:
+            ids = [row[name] for row in rows]
+        except (KeyError, TypeError):  # a row lacks the field, or is no object
+            continue
+        is_plain = set(map(type, ids)) <= {int, str}  # other values may be unhashable, or equal as 1 and true are
+        if len(set(ids if is_plain else map(msgspec.json.encode, ids))) == len(rows):
             return name
     return ""
 

@@ -16,7 +16,7 @@ The known rows are in memory. A position has only a `Trail`, with which a run th
 
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable
-from operator import itemgetter
+from operator import is_, itemgetter
 from typing import Any
 
 import msgspec
@@ -74,42 +74,54 @@ class _KnownRows:
 
     def __init__(self) -> None:
         self.order: list[int] = []
-        self.versions: set[int] = set()
+        self._versions: set[int] = set()
+        self._indexed = 0
+        """How many hashes of `order` are in `_versions`."""
         self.ids: set[int] = set()
         self.id_field: str | None = None
         self.has_twins = False
         self.is_complete = True
 
+    @property
+    def versions(self) -> set[int]:
+        """The hashes of `order` as a set. It is filled on demand, because a list whose ids are all new needs none."""
+        if self._indexed < len(self.order):
+            self._versions.update(self.order[self._indexed :])
+            self._indexed = len(self.order)
+        return self._versions
+
     def hash_rows(self, rows: list[Any]) -> list[tuple[int, int]]:
         """Return the identity and the version of each row of a page. Without an id, both are the same."""
+        return list(zip(*self.hash_page(rows), strict=True))
+
+    def hash_page(self, rows: list[Any]) -> tuple[list[int], list[int]]:
+        """Return the identities of the rows of a page, and their versions."""
         versions = _hash_values(rows)
         if rows and self.id_field != "":
             field = find_id_field(rows)
             self.id_field = field if self.id_field in (None, field) else ""
         if not self.id_field:
             self.has_twins |= len(set(versions)) < len(versions)
-            return list(zip(versions, versions, strict=True))
-        return list(zip(_hash_values(map(itemgetter(self.id_field), rows)), versions, strict=True))
+            return versions, versions
+        # An integer is its own identity. A boolean is none, because it would equal 0 or 1.
+        ids = map(itemgetter(self.id_field), rows)
+        return [value if type(value) is int else hash(_encode(value)) for value in ids], versions
 
     def has_row(self, identity: int) -> bool:
         return identity in (self.ids if self.id_field else self.versions)
 
     def add_row(self, identity: int, version: int) -> None:
         self.order.append(version)
-        self.versions.add(version)
         if self.id_field:
             self.ids.add(identity)
 
-    def try_add_page(self, hashes: list[tuple[int, int]]) -> bool:
+    def try_add_page(self, ids: list[int], versions: list[int]) -> bool:
         """Remember a whole page if all its rows have new ids, as is usual. Otherwise return False."""
-        ids = list(map(itemgetter(0), hashes))
         if not (self.id_field and self.ids.isdisjoint(ids)):
             return False
-        versions = list(map(itemgetter(1), hashes))
-        if not self.versions.isdisjoint(versions):  # their ids have been forgotten
+        if not (self.is_complete or self.versions.isdisjoint(versions)):  # their ids have been forgotten
             return False
         self.order += versions
-        self.versions.update(versions)
         self.ids.update(ids)
         return True
 
@@ -134,7 +146,8 @@ class _KnownRows:
     def forget_old_rows(self) -> None:
         if len(self.order) > MAX_KNOWN_ROWS:
             self.order = self.order[MAX_KNOWN_ROWS // 2 :]
-            self.versions = set(self.order)
+            self._versions = set()
+            self._indexed = 0
             self.ids = set()
             self.is_complete = False
 
@@ -205,7 +218,8 @@ class PageJoiner:
             fresh += await self._settle_repeats(page, state)
         else:
             page.next[TRAIL_KEY] = msgspec.to_builtins(self._trail)
-        page.replace_items(fresh)
+        if not (page.records and _are_same_objects(fresh, page.records)):
+            page.replace_items(fresh)
 
     def _remember_page(self, page: ApiPage, state: PageState) -> None:
         if page.total is not None:
@@ -242,19 +256,19 @@ class PageJoiner:
     def _drop_repeats(self, page: ApiPage) -> list[Any]:
         """Return the rows of a page without those that an earlier page has had, and remember them."""
         known = self._known
-        hashes = known.hash_rows(page.items)
-        if hashes and known.try_add_page(hashes):
+        ids, versions = known.hash_page(page.items)
+        if ids and known.try_add_page(ids, versions):
             self._rise = 0
             return list(page.items)
 
         pushed = 0
         if self._rise and not known.id_field:
             most = len(known.order) if page.is_nested else self._rise  # the total counts the outer list
-            pushed = known.count_pushed_rows([version for _, version in hashes], most)
+            pushed = known.count_pushed_rows(versions, most)
             self._rise -= min(pushed, self._rise)
 
         fresh: list[Any] = []
-        for row, (identity, version) in zip(page.items[pushed:], hashes[pushed:], strict=True):
+        for row, identity, version in zip(page.items[pushed:], ids[pushed:], versions[pushed:], strict=True):
             is_known = version in known.versions or identity in known.ids
             if not is_known or self._judge_known_row(page, row, version, taken=self._taken + len(fresh)):
                 known.add_row(identity, version)
@@ -430,6 +444,10 @@ class PageJoiner:
             if len(missed) == count:
                 break
         return missed, has_overlap
+
+
+def _are_same_objects(first: list[Any], second: list[Any]) -> bool:
+    return len(first) == len(second) and all(map(is_, first, second))
 
 
 def _hash_values(values: Iterable[Any]) -> list[int]:
