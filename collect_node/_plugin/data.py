@@ -247,7 +247,7 @@ class Batch(msgspec.Struct):
     """Internal. Only for a sink that `removes_rows`. The records have only the key, and their rows must go. The batch
     ends where it starts."""
     is_only_version: bool = False
-    """Internal. With `removes`: this run writes no row with one of these keys."""
+    """Internal. With `removes`: this run has written no row with one of these keys."""
     hits_only_other_rows: bool = False
     """Internal. With `removes`: no stored row with one of these keys passes the task's filter, so it is not its own."""
 
@@ -422,6 +422,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. False if no sink stores types, so that the plan need not infer any."""
     replaces_rows: bool = False
     """Internal. Whether a sink loses the earlier rows that this run does not deliver again."""
+    last_result_at: float = 0.0
+    """Internal. When the last result of a full run was made, in seconds since 1970; 0 if there is none."""
     needs_order: bool = False
     all_sinks_upsert: bool = False
     generation: int = 0

@@ -22,6 +22,7 @@ from node.commands.copy.call import CopyCall
 from node.commands.copy.confirmation import WriteConfirmation
 from node.commands.copy.destinations import Destinations
 from node.commands.copy.job import CopyJob, CopyOptions, remove_state
+from node.commands.copy.last_results import recall_last_results, record_last_result
 from node.commands.copy.messages import CopyFailed
 from node.commands.copy.old_state import protect_checkpoints, warn_of_outdated_cursor
 from node.commands.copy.outputs import CopyOutputs, FileRefused
@@ -142,6 +143,7 @@ class Copier:
 
         refuse_own_tables(call)
         call.node.keep_bookmarks(call.streams)
+        recall_last_results(call)
         for sink in call.list_sinks():
             sink.has_cursor = call.is_own(sink)
 
@@ -329,6 +331,7 @@ class Copier:
             self._outcome.is_file_refused = True
             self._summary.add_run_warnings(task)
             raise
+        record_last_result(self._call)
         self._summary.add_tables(task)
 
     def _raise_unless_partial(self, task: Task, code: str) -> None:

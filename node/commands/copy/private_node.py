@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data.ordering import advance_cursor
+from collect_node._plugin.bookmarks import LAST_RESULTS_HINT
 from collect_node._plugin.faults import WAITING
 from gossip.member import Member, MemberState
 from node.base.calls import handles
@@ -133,6 +134,7 @@ class JobOptions(msgspec.Struct):
         accepts_new_columns: Each target copies the columns that it has held back, which a new state folder does not
             know.
         releases_history: The runs remove the rows that were kept despite `on_delete`; see `kept_history`.
+        last_results: The value of `LAST_RESULTS_HINT`.
         due_ms: The time for `{due}`; 0 if the task does not use that.
 
     """
@@ -143,6 +145,7 @@ class JobOptions(msgspec.Struct):
     reload: bool = False
     accepts_new_columns: bool = False
     releases_history: bool = False
+    last_results: dict[str, tuple[float, object]] = {}
     due_ms: int = 0
 
 
@@ -251,6 +254,8 @@ class PrivateNode(LocalNode):
         if options.reload:
             job = replace(job, reload=1)
 
+        if options.last_results:
+            job = replace(job, hints={**job.hints, LAST_RESULTS_HINT: options.last_results})
         if options.accepts_new_columns:
             job = replace(job, hints={**job.hints, ACCEPT_NEW_HINT: True})
         if options.releases_history:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from collect_node._plugin.bookmarks import LAST_RESULT_KEY
+from collect_node._plugin.bookmarks import LAST_RESULT_KEY, LAST_RESULTS_HINT
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
@@ -67,6 +67,7 @@ from node.spec.functions import get_function_name
 from node.spec.masks import hides_values
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
+from node.spec.schedule import parse_run_instant
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
@@ -508,9 +509,14 @@ class JobPlugins:
             context = replace_internal(context, time_zones=self.get_time_zones(sinks.index(dict(table))))
         return plugin_class, context
 
-    async def create_transform(self, index: int, stream: str = "") -> Transform:
-        """Create the transform with this index. `stream`: the table of a change stream that it is for."""
+    async def create_transform(self, index: int, stream: str = "", *, only: str = "") -> Transform:
+        """Create the transform with this index.
+
+        `stream`: the table of a change stream that it is for. `only`: leave out all options but this one.
+        """
         table = self.info.spec.transform[index]
+        if only:
+            table = {"plugin": table["plugin"], only: table[only]}
         plugin_class = self.info.registry.get_transform(str(table["plugin"]))
         self._check_version("transform", table)
         transform = plugin_class()
@@ -584,6 +590,15 @@ class JobPlugins:
         if isinstance(self.budget, RateLimiter):
             self.budget.set_rate(rate)
 
+    def _find_last_result(self) -> tuple[float, Any]:
+        """Return the time of the last result, and its entry in the source state unless the job's notes have that."""
+        job = self.info.job
+        made_at = parse_run_instant(job.past.last_run) if job.past else 0.0
+        # A full `collect copy` has no earlier runs, so it tells what it has found out.
+        made_at, entry = job.hints.get(LAST_RESULTS_HINT, {}).get(self.info.stream_name, (made_at, None))
+        draft = (job.bookmarks or {}).get(self.info.stream_name)
+        return made_at, draft.last_result if draft and draft.last_result is not None else entry
+
     def build_request(self) -> CollectRequest:
         job = self.info.job
         sinks = [self.info.registry.get_sink_traits(table) for table in self.info.spec.sink]
@@ -592,10 +607,8 @@ class JobPlugins:
         needs_schema = not sinks or has_typed_sink or self.binder.needs_sample or self.info.runs_code
 
         replacing = [index for index, sink in enumerate(sinks) if "replace" in sink.modes]
-        source_state = job.notes
-        draft = (job.bookmarks or {}).get(self.info.stream_name)
-        if draft and draft.last_result is not None:  # a full `collect copy` keeps no state folder
-            source_state = source_state | {LAST_RESULT_KEY: draft.last_result}
+        last_result_at, last_result = self._find_last_result()
+        source_state = job.notes if last_result is None else job.notes | {LAST_RESULT_KEY: last_result}
 
         return CollectRequest(
             task=job.key.task,
@@ -607,6 +620,7 @@ class JobPlugins:
             hints=job.hints,
             source_state=source_state,
             replaces_rows=job.mode == "full" and not all(map(self.info.keeps_deleted_rows, replacing)),
+            last_result_at=last_result_at,
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.info.stream_name,

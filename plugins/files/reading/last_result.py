@@ -1,7 +1,7 @@
 """Compares the files of a full run with those of the result that it replaces.
 
 The saved state maps a hash of each file's name to its size, or to `NO_ROWS`. A node has it in its ledger, and
-`collect copy` in the bookmark in its sink. Without it, no file is known to have had rows.
+`collect copy` in the bookmark in its sink or in its state folder. Without it, no file is known to have had rows.
 
 Opening a file costs requests, so only the files that may be empty are searched for a row: those that have shrunk, those
 that were empty, and the new ones from the smallest up to the first that has a row.

@@ -833,7 +833,14 @@ class FileSource(Source[FileOptionsT]):
         if emptied := list(filter(last.has_rows_of, empty)):
             problem = f"{_name_files(emptied)}: no rows, although the last result has rows from there"
             self.context.report(EMPTY_FILE.attach(problem, remedy))
-        if unknown := [input_file for input_file in blank if not last.has_file(input_file)]:
+
+        # If the files of the last result were not saved, only a file that is older than it has surely not lost rows.
+        is_unrecorded = request.last_result_at and LAST_RESULT_KEY not in request.source_state
+        rewritten = [input_file for input_file in empty if not 0 < input_file.file.modified_at < request.last_result_at]
+        if is_unrecorded and rewritten:
+            problem = f"{_name_files(rewritten)}: no rows, and written since the last result, which may have its rows"
+            self.context.report(EMPTY_FILE.attach(problem, remedy))
+        elif unknown := [input_file for input_file in blank if not last.has_file(input_file)]:
             self.context.report(as_warning(f"{_name_files(unknown)}: zero bytes, so no rows come from there; {remedy}"))
 
     def _needs_last_result(self, inputs: Sequence[InputFile]) -> bool:
@@ -916,7 +923,7 @@ class FileSource(Source[FileOptionsT]):
             )
             remedy = "remove that row, and set min_age to the longest pause"
             if request.all_sinks_upsert:  # the whole line overwrites the row, unless the key was cut
-                self.context.report(as_warning(f"{problem} with another key; {remedy}"))
+                self.context.report(as_note(f"{problem} with another key; {remedy}"))
             else:
                 self.context.report(msgspec.structs.replace(PARTIAL_FILE, effect="gap").attach(problem, remedy))
 
