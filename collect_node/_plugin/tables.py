@@ -10,7 +10,7 @@ from collect_node._data.types import Field
 from collect_node._plugin.context import SITE, PluginContext
 from collect_node._plugin.data import Batch
 from collect_node._plugin.errors import Permanent, Retryable
-from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.notices import NoticeText, as_note, as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.outcomes import LOST_VALUES, UNAPPLIED_DELETES
 from collect_node._plugin.remedies import Phrase, SetOption
@@ -203,10 +203,13 @@ def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is
     """Report a batch that `removes` rows from a shared table, and is skipped. `is_stored`: the table has such a row."""
     if batch.hits_only_other_rows:  # they are meant to stay
         return
-    if is_stored:
+    if is_stored or not batch.is_only_version:  # a row that this run has written may not be visible yet
         report_unapplied_deletes(context, place)
-    elif not batch.is_only_version:  # the run may still write a row with one of these keys
-        context.report(as_warning(explain_kept_rows(place)))
+
+
+def explain_overwritten_rows(place: str) -> NoticeText:
+    """Return the note that rows which the source no longer has stay, because another task has written them since."""
+    return as_note(f"{place} keeps rows that this source no longer has, because another job has written them since")
 
 
 def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) -> NoticeText:
@@ -217,21 +220,36 @@ def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) 
     return UNAPPLIED_DELETES.attach(problem, (table, ", or ", keep))
 
 
-def explain_missed_deletes(place: str, rows: int, replacement: str = "") -> NoticeText:
+def explain_missed_deletes(place: str, rows: int, replacement: str = "", *, has_all_keys: bool) -> NoticeText:
     """Return the notice of a sink whose first run with `on_delete` has left rows that its source does not have.
 
-    `replacement`: how to replace all rows. Leave it out if there is a sign of other writers. The rows may then all be
-    theirs, so the notice is a warning instead of a gap.
+    Args:
+        place: The table as messages name it.
+        rows: The number of these rows.
+        replacement: How to replace all rows. Leave it out if there is a sign of other writers.
+        has_all_keys: Whether each run of the task records its keys. The rows are then somebody else's, which is a note.
+
     """
     count = "1 row" if rows == 1 else f"{rows:,} rows"
+    if has_all_keys:
+        return as_note(f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows")
     problem = (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
         "gone before it was set"
     )
     remedy = f"find the latter with {Phrase('compare')} and delete them"
-    if not replacement:
-        return as_warning(f"{problem}; {remedy}")
-    return UNAPPLIED_DELETES.attach(problem, f"{remedy}, or if nothing else writes there, {replacement}")
+    if replacement:
+        remedy += f", or if nothing else writes there, {replacement}"
+    return UNAPPLIED_DELETES.attach(problem, remedy)
+
+
+def explain_untracked_rows(place: str) -> NoticeText:
+    """Return the gap of a task that begins to record its keys in a shared table, where it has written before."""
+    return UNAPPLIED_DELETES.attach(
+        f"despite on_delete, {place} may keep deleted rows that were copied before it was set, because they look "
+        "like those of its other writers",
+        f"copy all rows once more, then find the deleted ones with {Phrase('compare')} and delete them",
+    )
 
 
 def is_site_field(name: str) -> bool:

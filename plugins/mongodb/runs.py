@@ -15,10 +15,15 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Any
 
 from collect_node._plugin.context import Scope
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.outcomes import STALE_ROWS
 from collect_node._plugin.runs import rank_run, require_current_run
-from collect_node._plugin.tables import DELETED_AT, OnDelete, explain_kept_rows, explain_missed_deletes
+from collect_node._plugin.tables import (
+    DELETED_AT,
+    OnDelete,
+    explain_missed_deletes,
+    explain_overwritten_rows,
+    explain_untracked_rows,
+)
 from collect_node.plugin import PluginContext, RunSummary, SinkContext
 from collect_node.plurals import format_count
 from plugins.mongodb.connection import Collection, has_transactions
@@ -142,16 +147,19 @@ class SeenKeys:
         task = _match_task(self._collection, self._owner["task"])
         return await self._collection.database[TASKS].find_one({**task, "always_tracks": True}) is not None
 
-    async def track_all_runs(self, scope: Scope, *, has_untracked_rows: bool) -> None:
+    async def track_all_runs(self, context: PluginContext, *, has_untracked_rows: bool) -> None:
         """See `DeletesByKey.track_keys`."""
         if await self.is_always_tracked():
             return
         task = self._owner["task"]
         tasks = self._collection.database[TASKS]
-        has_written = await tasks.find_one({**_match_task(self._collection, task), "opened": {"$exists": True}})
+        state = await tasks.find_one({**_match_task(self._collection, task), "opened": {"$exists": True}})
         is_incomplete = has_untracked_rows or not await self._keys.find_one(self._owner)
-        if has_written and is_incomplete and (scope or not await is_collection_shared(self._collection, task)):
-            await self.adopt_documents(scope)
+        if state and is_incomplete:
+            if context.scope or not await is_collection_shared(self._collection, task):
+                await self.adopt_documents(context.scope)
+            elif "min_documents" in state:  # it has published a run
+                context.report(explain_untracked_rows(f"the collection {self._collection.name!r}"))
         await tasks.update_one(_match_task(self._collection, task), {"$set": {"always_tracks": True}})
 
     async def adopt_documents(self, scope: Scope) -> None:
@@ -190,9 +198,7 @@ class SeenKeys:
                 return
             overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
             if (await self._keys.delete_many(overwritten)).deleted_count:
-                context.report(
-                    as_warning(explain_kept_rows(f"the collection {self._collection.name!r}", has_active_writer=True))
-                )
+                context.report(explain_overwritten_rows(f"the collection {self._collection.name!r}"))
 
             unseen = {**self._owner, "run": {"$ne": run.run}}
             await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")
@@ -243,11 +249,11 @@ class SeenKeys:
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            # If all runs record their keys, the other documents are somebody else's.
             has_all_keys = await self.is_always_tracked()
-            may_be_foreign = has_all_keys or await is_collection_shared(self._collection, run.task)
-            remedy = "" if may_be_foreign else f"empty the collection and {context.refresh}"
-            context.report(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
+            is_shared = await is_collection_shared(self._collection, run.task)
+            remedy = "" if is_shared else f"empty the collection and {context.refresh}"
+            place = f"the collection {self._collection.name!r}"
+            context.report(explain_missed_deletes(place, missed, remedy, has_all_keys=has_all_keys))
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:
         """Delete or mark the documents whose keys match `unseen`. If a newer run has begun, it is left to that run."""

@@ -466,7 +466,7 @@ class MongoSink(
     async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
         with self._mongo.translate_errors():
             seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
-            await seen_keys.track_all_runs(self.context.scope, has_untracked_rows=has_untracked_rows)
+            await seen_keys.track_all_runs(self.context, has_untracked_rows=has_untracked_rows)
 
     async def adopt_rows(self, copy: CopyContext) -> None:
         with self._mongo.translate_errors():

@@ -47,9 +47,9 @@ from node.execution.pipeline.versions import (
     parse_version,
     spell_names,
 )
+from node.execution.stages.stored_filters import StoredFilters
 from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
-from plugins.catalog.traits import get_traits
 
 _CHANGED_KEY = "(a transform changes the key)"
 """The name under which `BoundNames` remembers that a transform changes the key of a stream."""
@@ -58,8 +58,6 @@ _REPEATED_KEY = "(several rows have the same {})"
 
 It has the fields of the key, so that choosing another key ends the stop.
 """
-_FILTER_KEYS = {"plugin", "stream", "where"}
-"""A transform `fields` with no other keys leaves the values of a row as they are."""
 _PLAIN_CLASSES = (int, str, UUID)
 """The classes of values that every sink returns exactly as they were written."""
 
@@ -84,6 +82,8 @@ class FilteredRows:
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[RowKey] = set()
         """The keys that this shard has written. They are tracked only if they may not be unique in the source."""
+        self._is_shared: bool | None = None
+        self._stored_filters: StoredFilters | None = None
 
     async def open(self) -> None:
         await self._transforms.open()
@@ -132,6 +132,7 @@ class FilteredRows:
 
         self._key = spell_names(result, self._key)
         stored = collect_row_keys(result.records, self._key)
+        unwritten = stored - self._passed
         if not is_unique:
             self._track_shared_keys(batch, result, stored, has_key=has_key)
         if not needs_keys:
@@ -147,10 +148,14 @@ class FilteredRows:
         gone = await self._select_removable_keys(batch, keys, gone, has_key=has_key, is_unique=is_unique)
         if not gone:
             return result, None
-        removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_unique)
-        if is_unique and await self._has_only_other_rows(batch, removal):
+        is_only_version = is_unique or not self._may_have_written(gone.keys() - unwritten)
+        removal = replace(self._build_removal(batch, keys, gone.values()), is_only_version=is_only_version)
+        if is_only_version and await self._has_only_other_rows(batch, removal):
             removal = replace(removal, hits_only_other_rows=True)
         return self._drop_earlier_versions(result, gone.keys() & stored), removal
+
+    def _may_have_written(self, keys: set[RowKey]) -> bool:
+        return len(self._passed) >= MAX_REMEMBERED_KEYS or not self._passed.isdisjoint(keys)
 
     async def _has_only_other_rows(self, batch: Batch, removal: Batch) -> bool:
         """Check that no stored row with one of these keys passes the filter, so that this job has written none of them.
@@ -158,40 +163,32 @@ class FilteredRows:
         That is so if several jobs split one source by their filters. If it cannot be told, the answer is False, and a
         shared table reports a gap.
         """
-        keys = (record[name] for record in removal.records for name in self._key)
-        has_plain_keys = all(isinstance(value, _PLAIN_CLASSES) for value in keys)
-        if not (has_plain_keys and self._can_filter_stored_rows()):
-            return False
-
-        (index,) = self.indexes
-        wanted = [[to_json_value(record[name]) for name in self._key] for record in removal.records]
+        filters = self._stored_filters or StoredFilters(self._plugins, self._transforms, self._name_stream(batch))
+        self._stored_filters = filters
         try:
+            if not (filters.can_judge_rows and await self._reads_shared_table()):
+                return False
+            keys = (record[name] for record in removal.records for name in self._key)
+            if not all(isinstance(value, _PLAIN_CLASSES) for value in keys):
+                return False
+
+            (index,) = self.indexes
+            wanted = [[to_json_value(record[name]) for name in self._key] for record in removal.records]
             async with contextlib.aclosing(read_rows_by_key(self._plugins, index, batch.stream, wanted)) as batches:
                 async for rows in batches:
-                    if rows.records and not await self._drops_all_rows(batch, rows):
+                    if rows.records and not await filters.drop_all_rows(rows):
                         return False
         except Permanent:  # the table cannot be read, for example because it does not exist yet
             return False
         return True
 
-    def _can_filter_stored_rows(self) -> bool:
-        """Check that there is one sink, that this node can read it, and that its rows have the values of the source."""
-        info = self._info
-        index, *others = self.indexes
-        is_readable = info.get_sink_traits(index).has(Comparable) and not info.is_sink_remote(index)
-        steps = info.spec.transform
-        only_filters = all(get_traits(step).edits_fields and step.keys() <= _FILTER_KEYS for step in steps)
-        return is_readable and only_filters and not others
-
-    async def _drops_all_rows(self, batch: Batch, rows: Batch) -> bool:
-        """Check whether the filter drops each of these stored rows. False if they lack a field of the source."""
-        if not set(list_batch_fields(batch)) <= set(list_batch_fields(rows)):
-            return False
-        given = replace(batch, records=rows.records, schema=rows.schema)
-        again = await self._transforms.run_steps(
-            lambda: self._transforms.apply_traced(given, DeadLetters("", secrets=set()))
-        )
-        return not (again.batch.records or again.rejected)
+    async def _reads_shared_table(self) -> bool:
+        """Check that there is one sink, that this node can read it, and that it has rows from elsewhere."""
+        if self._is_shared is None:
+            index, *others = self.indexes
+            is_readable = self._info.get_sink_traits(index).has(Comparable) and not self._info.is_sink_remote(index)
+            self._is_shared = is_readable and not others and (await self._plugins.read_sink_content(index)).is_foreign
+        return self._is_shared
 
     def _track_shared_keys(self, batch: Batch, result: Batch, stored: set[RowKey], *, has_key: bool) -> None:
         """Remember the keys that are written, and whether several rows of the source were seen to share one."""

@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import AsyncGenerator, Sequence
 
 from collect_node._plugin.copies import RowSelection
-from collect_node._plugin.tables import DELETED_AT
+from collect_node._plugin.tables import DELETED_AT, explain_untracked_rows
 from collect_node.plugin import Batch, Permanent, Schema, SinkContext
 from plugins.catalog.capabilities import KeptRows, RowKeys
 from plugins.sql.database import ALIAS, EVERY_ROW, PLACEHOLDER, Column, SqlCondition, join_and
@@ -44,6 +44,8 @@ class OwnRows(TableCopy):
                 await self._record_keys(key)
             await ownership.add_claim(self.name, TableClaim.ALWAYS_TRACKS)
         await ownership.refresh_claims(self.name)
+        if key and is_incomplete and not adopts and ownership.has_claim(self.name, TableClaim.PUBLISHED):
+            self.schemas.context.report(explain_untracked_rows(f"table {self.name!r}"))
 
     async def adopt_rows(self) -> None:
         """See `DeletesByKey.adopt_rows`."""

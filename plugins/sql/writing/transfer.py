@@ -9,15 +9,15 @@ from msgspec.structs import replace
 from collect_node._data import types
 from collect_node._plugin.errors import DestinationNames
 from collect_node._plugin.evolution import SPELLED_KINDS
-from collect_node._plugin.notices import SCHEMA_CHANGE, Notice, as_warning
+from collect_node._plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node._plugin.tables import (
     DELETED_AT,
     OnDelete,
     build_foreign_rows_error,
     build_shared_expiry_error,
-    explain_kept_rows,
     explain_lost_values,
     explain_missed_deletes,
+    explain_overwritten_rows,
 )
 from collect_node.plugin import Erasure, Field, Permanent, Retryable, RunSummary
 from plugins.sql.database import (
@@ -558,7 +558,7 @@ class RowTransfer:
         """Remove the keys that another task has written since from a quoted key table, so that their rows stay."""
         overwritten = f"FROM {key_table} WHERE {self._db.quote_name(RUN_COLUMN)} = '{OVERWRITTEN}'"
         if await self._db.fetch_rows(f"SELECT 1 {overwritten} LIMIT 1"):
-            self._schemas.context.report(as_warning(explain_kept_rows(f"table {name!r}", has_active_writer=True)))
+            self._schemas.context.report(explain_overwritten_rows(f"table {name!r}"))
             await self._db.execute(f"DELETE {overwritten}")
 
     async def report_missed_deletes(self, name: str, run: RunSummary, on_delete: OnDelete) -> None:
@@ -569,10 +569,9 @@ class RowTransfer:
         missed = await self._count_live_rows(name, on_delete) - keys
         if missed > 0:
             context = self._schemas.context
-            # If all runs record their keys, the other rows are somebody else's.
             has_all_keys = self._ownership.has_claim(name, TableClaim.ALWAYS_TRACKS)
-            remedy = "" if has_all_keys or await self._ownership.is_table_shared(name) else str(context.refresh)
-            context.report(explain_missed_deletes(f"table {name!r}", missed, remedy))
+            remedy = "" if await self._ownership.is_table_shared(name) else str(context.refresh)
+            context.report(explain_missed_deletes(f"table {name!r}", missed, remedy, has_all_keys=has_all_keys))
 
     async def _count_live_rows(self, name: str, on_delete: OnDelete) -> int:
         if not (columns := await self._schemas.describe_columns(name)):
