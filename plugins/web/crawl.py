@@ -644,7 +644,7 @@ class _Crawl:
         self._pending.dropped.append(Dropped("the page says noindex", example=visit.url))
         if page.items:
             self._context.report(
-                as_warning("the items of pages that say noindex are left out; robots = false collects them")
+                as_note("the items of pages that say noindex are left out; robots = false collects them")
             )
         self._frontier.set_result(visit.url, CrawlResult("failed", "the page says noindex"))
 

@@ -20,7 +20,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node._plugin.errors import PROXY_FAILED
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import ERROR_DOWNLOAD
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
@@ -169,7 +169,7 @@ class Downloader:
         if error is not None and not self._has_unchecked_file:
             self._has_unchecked_file = True
             self._client.context.report(
-                as_warning(
+                as_note(
                     f"stored files such as {name} were kept, but may be out of date: {error}; the next run asks again"
                 )
             )

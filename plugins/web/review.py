@@ -7,7 +7,8 @@ from typing import NoReturn
 
 import msgspec
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note, as_warning
+from collect_node._plugin.outcomes import UNAPPLIED_DELETES
 from collect_node._plugin.remedies import Phrase
 from collect_node.grouping import chunk_by_count
 from collect_node.plugin import Permanent, PluginContext
@@ -72,7 +73,7 @@ class CrawlReview:
             )
 
         losses = await self._count_lost_pages(seeds)
-        uncertain = await self._probe_unlinked_pages(losses)
+        listed, unread = await self._probe_unlinked_pages(losses)
         if losses.count > self._options.max_lost_pages:
             url, reason = next(iter(losses.reasons.items()))
             what = "the last result has" if self._history.results else "the last result may have"
@@ -83,6 +84,7 @@ class CrawlReview:
             )
         self._warn_of_unused_types()
 
+        uncertain = listed | unread
         if losses.count or self._is_cut_off:  # any vanished item may be on a page that was not read
             uncertain |= self._vanished.keys()
         else:
@@ -90,14 +92,31 @@ class CrawlReview:
         for key in sorted(uncertain):
             self._frontier.set_item(key, msgspec.structs.replace(self._vanished[key], status="missed"))
         if uncertain and self._options.report_deleted:
-            self._context.report(
-                as_warning(
-                    "not reported as deleted, because the crawl may be incomplete: "
-                    f"{format_count(len(uncertain), 'item')} that it did not find, for example on "
-                    f"{self._vanished[min(uncertain)].page}"
-                )
-            )
+            self._report_held_deletes(uncertain, uncertain - listed - self._list_tolerated_items(unread))
         return [key for key in self._vanished if key not in uncertain] if self._options.report_deleted else []
+
+    def _list_tolerated_items(self, unread: set[str]) -> set[str]:
+        """List the vanished items whose own pages have failed, if the task tolerates that with `max_lost_pages`.
+
+        Nothing suggests that they were deleted. `unread`: the items whose unlinked pages have failed.
+        """
+        if not self._options.max_lost_pages:
+            return set()
+        failed = self._list_failed_pages()
+        return unread | {key for key, state in self._vanished.items() if {state.page, state.link} & failed}
+
+    def _list_failed_pages(self) -> set[str]:
+        return {url for url, result in self._frontier.results.items() if result.kind in ("failed", "redirect")}
+
+    def _report_held_deletes(self, uncertain: set[str], likely: set[str]) -> None:
+        """Report the items that stay. It is a gap if some are `likely` to be deleted, and otherwise a note."""
+        keys = likely or uncertain
+        problem = (
+            f"not reported as deleted, because the crawl may be incomplete: {format_count(len(keys), 'item')} that it "
+            f"did not find, for example on {self._vanished[min(keys)].page}"
+        )
+        remedy = "raise max_pages" if self._is_cut_off else "the next crawl that can read all pages reports them"
+        self._visitor.doubts.report(UNAPPLIED_DELETES.attach(problem, remedy) if likely else as_note(problem))
 
     async def _refuse_result(self, problem: str, code: str) -> NoReturn:
         await self._context.alert(problem, recurring=True)
@@ -180,38 +199,43 @@ class CrawlReview:
                 replaced.append(url)
         return replaced
 
-    async def _probe_unlinked_pages(self, losses: CrawlLosses) -> set[str]:
-        """Request the pages of vanished items that the crawl did not reach. Returns the items that may still exist.
+    async def _probe_unlinked_pages(self, losses: CrawlLosses) -> tuple[set[str], set[str]]:
+        """Request the pages of vanished items that the crawl did not reach.
 
         A list page that still has its items is lost: the link to the next page has probably changed.
+
+        Returns:
+            The items that still exist, and those whose pages cannot be read.
+
         """
         is_list = bool(self._options.items or self._options.table)
         # Probing cannot change the outcome if the crawl has reached `max_pages`, or fails anyway. After an edit of the
         # task, the crawl may leave out pages on purpose.
         is_decided = self._is_cut_off or self._history.edited or losses.count > self._options.max_lost_pages
         if is_decided or not (is_list or self._options.report_deleted):
-            return set()
+            return set(), set()
 
         by_page: defaultdict[str, dict[str, ItemState]] = defaultdict(dict)
         for key, state in self._vanished.items():
             if state.page not in self._frontier.results:
                 by_page[state.page][key] = state
 
-        uncertain = set[str]()
+        existing = set[str]()
+        unread = set[str]()
         for urls in chunk_by_count(list(by_page), self._options.concurrency):
             outcomes = await asyncio.gather(*(self._visitor.fetch_page(url, start=False) for url in urls))
             for url, outcome in zip(urls, outcomes, strict=True):
                 if not isinstance(outcome, WebPage):
                     if not is_page_gone(outcome):
-                        uncertain.update(by_page[url])
+                        unread.update(by_page[url])
                 elif outcome.kind == "html":
                     listed = self._list_remaining_items(url, outcome, by_page[url])
-                    uncertain.update(listed)
+                    existing.update(listed)
                     # An item without a status had a record in the last crawl; others were rejected or missed then.
                     if is_list and any(not by_page[url][key].status for key in listed):
                         losses.reasons[url] = "it still has items, but no link that the task follows leads there"
         losses.count = max(losses.count, len(losses.reasons))
-        return uncertain
+        return existing, unread
 
     def _list_remaining_items(self, url: str, page: WebPage, earlier: dict[str, ItemState]) -> list[str]:
         if not has_items(self._options):
@@ -227,7 +251,7 @@ class CrawlReview:
         keyless = {
             key: state.link or state.page for key, state in self._frontier.items.items() if key.startswith(NO_KEY)
         }
-        failed = {url for url, result in self._frontier.results.items() if result.kind in ("failed", "redirect")}
+        failed = self._list_failed_pages()
         places = failed | set(keyless.values())
         new_places = failed | {place for key, place in keyless.items() if key not in self._history.items}
 

@@ -12,7 +12,7 @@ import msgspec
 
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.errors import PROXY_FAILED
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import INCOMPLETE_PAGE
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers, update_conditional_headers
@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 REFUSED_REASON = "the server refuses it"
 NOT_FOUND_REASON = "no such page"
 NOT_HTML_REASON = "not an HTML page"
+_ROUTE = re.compile(r"#(!/?|/)[^/]")
+"""A route of a single-page application, other than its start page."""
 MAX_TABS = 4
 """Pages that are rendered at once. Each is a process of about 100 MB."""
 _SITEMAP_TYPE = re.compile(r"[/+]xml|gzip|text/plain", re.IGNORECASE)
@@ -87,8 +89,9 @@ class PageFetcher:
         )
         self._parameters = ParameterFilter(options, context.report)
         self.extractor = Extractor(options)
-        if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
-            context.report(as_warning(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}"))
+        if routed := [url for url in options.urls if _ROUTE.search(url)]:
+            problem = f"the crawl cannot visit a route after a #, and would start without it: {routed[0]}"
+            self.doubts.report(INCOMPLETE_PAGE.attach(problem, "name a URL without a route, or read the page's API"))
         self.encodings = EncodingReport(context)
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 

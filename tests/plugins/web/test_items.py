@@ -46,6 +46,7 @@ class Crawler:
         self.batches: list[Batch] = []
         self.alerts: list[str] = []
         self.warnings: list[str] = []
+        self.notes: list[str] = []
         self.replaces_rows = False
         self.is_preview = False
 
@@ -57,7 +58,7 @@ class Crawler:
         self.runs, self.batches, self.source = self.runs + 1, [], CrawlSource()
         options = decode_options(CrawlOptions, {"urls": [self.shop.build_url()], **given})
         context = make_context(options, roots=FolderRoots(self.folder), http=self.shop.api.pool.get_session)
-        context = replace_internal(context, replaces_rows=self.replaces_rows)
+        context = replace_internal(context, replaces_rows=self.replaces_rows, note=self.notes.append)
         await self.source.initialize(
             replace(context, cache=self.cache, alert=self._raise_alert, warn=self.warnings.append)
         )
@@ -228,6 +229,28 @@ async def test_a_crawl_that_reaches_max_pages_deletes_nothing(crawler: Crawler) 
     await crawler.crawl(report_deleted=True, **WAYS["lists"])
     assert await crawler.crawl(report_deleted=True, max_pages=7, max_lost_pages=9, **WAYS["lists"]) == []
     assert "not reported as deleted" in crawler.warnings[0]
+    assert "unapplied-deletes" in crawler.warnings[0]
+
+
+async def test_a_tolerated_page_is_a_gap_only_if_it_holds_back_a_delete(crawler: Crawler) -> None:
+    options = {**WAYS["pages"], "report_deleted": True, "max_lost_pages": 5}
+    await crawler.crawl(**options)
+    crawler.answer_path("/products/3", status=403)
+    assert await crawler.crawl(**options) == []
+    assert crawler.warnings == []
+
+    crawler.answer_path("/products/5", status=403)
+    del crawler.shop.products[4]
+    assert not count_deleted(await crawler.crawl(**options))
+    assert ["1 item" in text and "unapplied-deletes" in text for text in crawler.warnings] == [True]
+
+
+async def test_a_start_url_with_a_route_is_a_doubt(crawler: Crawler) -> None:
+    url = crawler.shop.build_url()
+    with pytest.raises(Doubt, match="route after a #"):
+        await crawler.crawl("full", urls=[f"{url}#/products"])
+    assert await crawler.crawl("full", urls=[f"{url}#/"], max_pages=2)
+    assert crawler.warnings == []
 
 
 async def test_what_a_failed_run_has_sent_is_corrected(crawler: Crawler) -> None:
@@ -287,7 +310,7 @@ async def test_a_file_that_changes_is_replaced(crawler: Crawler, mode: str, head
     crawler.answer_path("/manuals/2.pdf", text="<h1>Sorry", content_type="text/html")
     assert all(record["manual_path"] for record in await crawler.crawl(mode, **options))
     assert file.read_bytes() == b"second edition"
-    assert "may be out of date" in crawler.warnings[0]
+    assert "may be out of date" in crawler.notes[-1]
 
 
 async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:
