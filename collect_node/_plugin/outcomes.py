@@ -54,7 +54,7 @@ STRAY_ROW = _define_doubt(
 
 # Web sites
 CRAWL_LIMIT = _define_doubt("crawl-limit", "a crawl has stopped at a limit that the task does not state")
-INCOMPLETE_PAGE = _define_doubt("incomplete-page", "the browser could not load the data of a page")
+INCOMPLETE_PAGE = _define_doubt("incomplete-page", "the crawl could not load the data of a page")
 ERROR_DOWNLOAD = _define_doubt("error-download", "a web page was received in place of a file")
 UNMATCHED_SELECTOR = _define_doubt("unmatched-selector", "a selector finds nothing in any page")
 REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer known, so its items would be added again")
@@ -63,6 +63,7 @@ REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer kn
 REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task has already appended")
 EMPTY_FILE = _define_doubt("empty-file", "one of several files is empty, but had rows in the earlier result")
 PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copied part has changed")
+NEWER_METADATA = _define_doubt("newer-metadata", "an Iceberg table has a newer version than its hint file names")
 
 # Tables
 LOST_VALUES = _define_doubt("lost-values", "the values of a column that you have added to the copy would be lost")
@@ -74,6 +75,8 @@ LOST_DIGITS = _define_doubt("lost-digits", "times have more digits than can be c
 REPEATED_RUN = _define_doubt("repeated-run", "the rows of an interrupted run are stored again")
 
 LOST_MESSAGES = _define_gap("lost-messages", "the source has deleted messages before they were read")
+LOST_ROWS = _define_gap("lost-rows", "the copy has lost rows that earlier runs have written")
+INCOMPLETE_FOLDER = _define_gap("incomplete-folder", "the source is a folder that an incomplete run has written")
 UNREADABLE_TABLES = _define_gap("unreadable-tables", "tables that the user of the source may not read were left out")
 UNAPPLIED_DELETES = _define_gap("unapplied-deletes", "rows that were deleted in the source stay in the copy")
 STALE_ROWS = _define_gap("stale-rows", "after a full refresh, the copy keeps rows that the source may no longer have")

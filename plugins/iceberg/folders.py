@@ -8,7 +8,8 @@ is read with a note. If the newest cannot be told, the user must name a file.
 import re
 from collections.abc import Callable, Sequence
 
-from collect_node._plugin.notices import NoticeText, as_note, as_warning
+from collect_node._plugin.notices import NoticeText, as_note
+from collect_node._plugin.outcomes import NEWER_METADATA
 from collect_node.plugin import Permanent
 from plugins.iceberg.catalogs import CATALOG_PROPERTY, HINT_FILE, FolderCatalog, Version, index_versions
 from plugins.iceberg.files import TableFiles, normalize_location
@@ -54,11 +55,8 @@ class FolderReader(FolderCatalog):
         hinted = next((name for name in numbers if hint in (name, name.removesuffix(METADATA_SUFFIX))), "")
         if hinted:
             if numbers[newest] > numbers[hinted]:
-                self._report(
-                    as_warning(
-                        f"{self.label}: {HINT_FILE} names {hinted}, which was read, but {newest} is newer; {_REMEDY}"
-                    )
-                )
+                problem = f"{self.label}: {HINT_FILE} names {hinted}, but {newest} is newer"
+                self._report(NEWER_METADATA.attach(problem, _REMEDY))
             return hinted
 
         # Without a hint, no file can be preferred if the folder has both layouts, neither, or the files of several

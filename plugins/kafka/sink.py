@@ -18,9 +18,8 @@ from msgspec.structs import replace
 from collect_node._plugin.bookmarks import advance_bookmarks
 from collect_node._plugin.changes import CHANGE, LOG_POSITION, OLD_ROW, SEQUENCE, TABLE
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.notices import as_warning
 from collect_node._plugin.options import InvalidOption, about
-from collect_node._plugin.outcomes import REPEATED_RUN
+from collect_node._plugin.outcomes import LOST_ROWS, REPEATED_RUN
 from collect_node._plugin.runs import build_superseded_error
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import (
@@ -374,14 +373,12 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         return self._rules[topic]
 
     async def _report_lost_topic(self, topic: str) -> None:
-        """Warn if the task has written to a topic before, which was missing now."""
+        """Report a gap if the task has written to a topic before, which was missing now."""
         positions = _list_positions(self._get_state(self._shard.task))
         if any(topic in stored.topics and stored.generation == self._shard.generation for _, stored in positions):
-            text = (
-                f"the topic {topic} was deleted, and is created again without its earlier messages; to send all rows "
-                f"again, {self.context.refresh}"
-            )
-            self.context.report(as_warning(text))
+            problem = f"the topic {topic} was deleted, and is created again without its earlier messages"
+            text = LOST_ROWS.attach(problem, f"to send all rows again, {self.context.refresh}")
+            self.context.report(text)
             await self.context.alert(text)
 
     def _report_repeats(self, state: StateTopic) -> None:

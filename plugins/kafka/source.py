@@ -262,7 +262,7 @@ class KafkaSource(Source[KafkaSourceOptions], ReadsOffsets):
                 batch.end = position
                 if batch.dropped and request.needs_order:
                     self.context.report(
-                        as_warning(f"the tombstones of {end.topic} delete no rows, because they have no fields")
+                        as_note(f"the tombstones of {end.topic} delete no rows, because they have no fields")
                     )
                 yield batch
 

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering
 from collect_node._data.spelling import spell_like
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import LOST_ROWS
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
@@ -246,11 +247,12 @@ class TableReview:
                 as_warning(f"the earlier copy in {self._table} was gone, so all rows were copied again")
             )
         elif reread.cause == "restored":
-            run = "this run" if reread.run == self._info.job.sink_run else "the next run"
             rows = "all rows again" if reread.value is None else f"again from {self._format_value(reread.value)}"
-            self.plugins.notices.report(
-                as_warning(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
-            )
+            problem = f"{self._table} lacked its newest rows, as after a restore"
+            if reread.run == self._info.job.sink_run:
+                self.plugins.notices.report(as_warning(f"{problem}; this run reads {rows}"))
+            else:
+                self.plugins.notices.report(LOST_ROWS.attach(problem, f"the next run reads {rows}"))
         return reread
 
     def _warn_of_erased_rows(self) -> None:

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from collect_node._plugin.bookmarks import decode_bookmarks
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import LOST_ROWS
 from collect_node.plugin import Permanent, SinkHistory, Verifiable
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
@@ -378,7 +378,7 @@ async def _find_missing_records(
 ) -> str:
     """Describe the published records that the sink has lost; "" if there are none, or if `accept` accepts the loss.
 
-    If a change stream mirrors several tables, a loss gives a warning and an alert, and the result is "", so that the
+    If a change stream mirrors several tables, a loss gives a gap and an alert, and the result is "", so that the
     other tables go on.
     """
     spec = info.spec
@@ -394,7 +394,7 @@ async def _find_missing_records(
 
     if missing:
         text = describe_missing_rows(info, missing)
-        notices.report(as_warning(text))
+        notices.report(LOST_ROWS.attach(text))
         if info.job.key.kind != JobKind.PUBLISH:
             await notices.raise_alert(text, critical=True)
     return ""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering, types
 from collect_node._data.values import convert_value, infer_type, to_json_value
 from collect_node._plugin.data import list_batch_fields
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import as_note
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Comparable, Record, Type
 from node.execution.host.job_info import JobInfo
@@ -86,9 +86,9 @@ class VersionFilter:
         self._spilled = self._spilled or SpilledVersions()
         self._spilled.write_versions(versions)
 
-    def _warn_of_unknown_order(self) -> None:
+    def _note_unknown_order(self) -> None:
         self._plugins.notices.report(
-            as_warning(
+            as_note(
                 f"rows did not arrive in the order of {self._field}, and the sink cannot be read, so an older version "
                 "of a row may have replaced a newer one; deliver the files and their lines in that order"
             )
@@ -108,7 +108,7 @@ class VersionFilter:
         if traits.has(Comparable):
             return await self._read_copied_versions(given, [keys[index] for index in late])
         if not traits.has(LooksUpValues) or info.is_sink_remote(self._index):
-            self._warn_of_unknown_order()
+            self._note_unknown_order()
             return {}
 
         (field,) = spell_names(given, [self._field])

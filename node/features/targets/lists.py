@@ -7,7 +7,7 @@ import re
 import msgspec
 from msgspec.structs import replace
 
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import PLAIN_WARNING
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -58,7 +58,8 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
                 await close_stream(batches)
 
     for warning in reader.notices.pending.warnings:
-        plugins.notices.report(as_warning(f"the list of targets: {warning}"))
+        notice = (reader.notices.pending.notices or {}).get(warning, PLAIN_WARNING)  # a gap of the list stays one
+        plugins.notices.warn(notice.attach(f"the list of targets: {warning}"))
     return await _add_page_ends(spec, builder.finish_list())
 
 

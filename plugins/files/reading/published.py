@@ -4,7 +4,8 @@ import json
 from collections.abc import Callable
 from typing import IO
 
-from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import INCOMPLETE_FOLDER
 from collect_node.plugin import Permanent, Retryable
 from plugins.files.outputs import MANIFEST_FILE, NO_PARTS
 from plugins.files.stores.inputs import FileLocation, StoredFile, translate_read_errors
@@ -36,9 +37,8 @@ class PublishedParts(FileLocation):
     def _list_parts(self, manifest: StoredFile) -> list[StoredFile]:
         names, is_complete = list_published_names(self._manifests, manifest)
         if not is_complete:
-            # The copy equals what the folder shows, and the run of its writer has already ended as partial.
             problem = "the run that has written this folder was incomplete, so rows may be missing"
-            self._report(as_warning(f"{manifest.name}: {problem}"))
+            self._report(INCOMPLETE_FOLDER.attach(f"{manifest.name}: {problem}", "retry that run, and copy again"))
         return [_require_file(self._manifests, manifest, name) for name in names]
 
 

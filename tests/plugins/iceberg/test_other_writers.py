@@ -56,8 +56,8 @@ async def test_a_table_is_read_by_its_folder_or_its_metadata_file(tmp_path: Path
     (hint := tmp_path / "moved/metadata/version-hint.text").write_text(second.removesuffix(".metadata.json"))
     assert await read_table(tmp_path, "moved") == (rows, [])
     hint.write_text(f"{first}\n")
-    found, warnings = await read_table(tmp_path, "moved")
-    assert (found, f"{second} is newer" in warnings[0]) == (rows[:1], True)
+    with pytest.raises(Permanent, match=f"{second} is newer.*newer-metadata"):
+        await read_table(tmp_path, "moved")
     with pytest.raises(Permanent, match="there is no file metadata/v7"):
         await read_table(tmp_path, "moved/metadata/v7.metadata.json")
 

@@ -24,12 +24,13 @@ _WARNINGS = {
     outcomes.INCOMPLETE_ANSWER: "answer lacks rows|rows may be missing: the API has truncated",
     outcomes.MISSING_PAGES: "rows may be missing: |the pages ended after",
     outcomes.CRAWL_LIMIT: "a list was not followed further after",
-    outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete",
+    outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete|cannot visit a route after a #, and starts",
     outcomes.ERROR_DOWNLOAD: r"downloads such as \S+ are web pages",
     outcomes.UNMATCHED_SELECTOR: r"finds nothing in (any page|[\d,]+ pages?)|no row has a value for",
     outcomes.REPEATED_ITEMS: "the last crawl is no longer known",
     outcomes.REPEATED_FILE: "has rows that equal those of a replaced|files that were collected have been replaced",
     outcomes.PARTIAL_FILE: "its beginning as a row; remove",
+    outcomes.NEWER_METADATA: r"which was read, but \S+ is newer",
     outcomes.LOST_VALUES: "had values in .* were lost with",
     outcomes.FOREIGN_ROWS: "deletes up to .* may not have been from this task",
     outcomes.KEY_COLLISION: (
@@ -44,12 +45,14 @@ _WARNINGS = {
         r"expired before they were read|was created anew (\(its id|during)|went back to offset"
         r"|a partition of \S+ went back|trimmed past the last entry"
     ),
+    outcomes.LOST_ROWS: "unless the task loads it again by itself",
+    outcomes.INCOMPLETE_FOLDER: "has written this folder was incomplete",
     outcomes.UNREADABLE_TABLES: "tables left out: .*may not read the schema",
     outcomes.RETURNED_ROWS: "source again has rows that on_delete",
     outcomes.UNAPPLIED_DELETES: (
         "on_delete was not applied|finds no deleted rows|despite on_delete(?!.*restore has brought)"
         "|to which other rows refer|transforms now drop keeps its earlier|refuses to delete a row"
-        "|has rows from elsewhere, so it keeps|that this source lacks: on_delete"
+        "|has rows from elsewhere, so it keeps|that this source lacks: on_delete|not reported as deleted"
     ),
     outcomes.STALE_ROWS: "rows of a run that never finished|an upsert into MongoDB does not remove",
     outcomes.CHANGED_BY_TRIGGER: "differs from its source in .* because of",

@@ -1,6 +1,8 @@
 """Files that would leave a copy with missing or repeated rows stop it, and their harmless twins do not."""
 
 import contextlib
+import json
+import os
 import re
 import shlex
 import sqlite3
@@ -9,10 +11,14 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from tests.node.commands.copy.conftest import read_error, read_result
+from tests.node.commands.copy.conftest import locate_state, read_error, read_result
 
 pytestmark = pytest.mark.costly
 TABLE = ("c.db", "--sink-table", "t", "--set", "source.min_age=0")
+TWO_SINKS = """
+source = { plugin = "csv", path = "*.csv", min_age = 0 }
+sink = [{ plugin = "sql", path = "c.db", table = "t" }, { plugin = "jsonl", path = "out" }]
+"""
 
 
 def select_ids() -> list[int]:
@@ -62,6 +68,66 @@ def test_a_file_that_has_become_empty_replaces_nothing(content: str) -> None:
     read_result(*copy, *dismissal)
     assert select_ids() == [1]
     assert not read_result(*copy).warnings
+
+
+@pytest.mark.parametrize("has_two_sinks", [False, True])
+def test_an_empty_file_replaces_no_copy_without_a_bookmark(*, has_two_sinks: bool) -> None:
+    Path("task.toml").write_text(TWO_SINKS)
+    copy = ("task.toml",) if has_two_sinks else ("*.csv", "all.jsonl", "--set", "source.min_age=0")
+    write_ids("a.csv", 1)
+    write_ids("b.csv", 2)
+    for name in ("always-empty.csv", "always-empty.csv", "new-and-empty.csv"):
+        write_ids(name)
+        assert not read_result(*copy).warnings
+
+    write_ids("b.csv")
+    for _ in range(2):
+        assert "b.csv: no rows" in read_error(*copy)[1]
+    assert (len(select_ids()) if has_two_sinks else len(Path("all.jsonl").read_text().splitlines())) == 2
+    read_result(*copy, "--set", "expect.dismiss=empty-file")
+    assert not read_result(*copy).warnings
+
+
+def forget_files_of_last_result() -> None:
+    """Leave the state as a version does that saves no list of files."""
+    if Path("c.db").exists():
+        with contextlib.closing(sqlite3.connect("c.db")) as database:
+            script = "\n".join(database.iterdump())
+        assert "last_result" in script
+        Path("c.db").unlink()
+        with contextlib.closing(sqlite3.connect("c.db")) as database:
+            database.executescript(script.replace("last_result", "unknown_key"))
+    for record in (locate_state() / "files").glob("*"):
+        if record.read_text().startswith("{"):
+            record.unlink()
+
+
+@pytest.mark.parametrize("sink", [TABLE, ("all.jsonl", "--set", "source.min_age=0")])
+def test_without_a_list_of_files_only_an_old_file_may_be_empty(sink: tuple[str, ...]) -> None:
+    write_ids("a.csv", 1)
+    write_ids("b.csv", 2)
+    write_ids("always-empty.csv")
+    os.utime("always-empty.csv", (1e9, 1e9))
+    read_result("*.csv", *sink)
+    forget_files_of_last_result()
+    assert not read_result("*.csv", *sink).warnings
+
+    forget_files_of_last_result()
+    write_ids("b.csv")
+    dismissal = read_dismissal("b.csv: no rows, and written since the last result", "*.csv", *sink)
+    read_result("*.csv", *sink, *dismissal)
+    write_ids("b.csv")
+    assert not read_result("*.csv", *sink).warnings
+
+
+def test_a_folder_of_an_incomplete_run_is_a_gap() -> None:
+    write_ids("a.csv", 1)
+    read_result("a.csv", "out/")
+    copy = ("out/a/_manifest.json", "all.jsonl", "--source-format", "parquet")
+    assert not read_result(*copy).warnings
+    manifest = Path("out/a/_manifest.json")
+    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"complete": False}))
+    assert "expect.dismiss=incomplete-folder" in read_error(*copy, code=3)[1]
 
 
 def test_an_empty_file_replaces_no_folder() -> None:
