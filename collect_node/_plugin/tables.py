@@ -227,12 +227,14 @@ def explain_missed_deletes(place: str, rows: int, replacement: str = "", *, has_
         place: The table as messages name it.
         rows: The number of these rows.
         replacement: How to replace all rows. Leave it out if there is a sign of other writers.
-        has_all_keys: Whether each run of the task records its keys. The rows are then somebody else's, which is a note.
+        has_all_keys: Whether each run of the task records its keys. The rows are then somebody else's, so it is no gap.
 
     """
     count = "1 row" if rows == 1 else f"{rows:,} rows"
     if has_all_keys:
-        return as_note(f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows")
+        return as_warning(
+            f"{place} keeps {count} of other writers that this source lacks; {Phrase('compare')} lists them"
+        )
     problem = (
         f"{place} keeps {count} that this source lacks: on_delete spares other writers' rows, and those "
         "gone before it was set"

@@ -63,8 +63,11 @@ def _find_result_time(call: CopyCall, stream: InspectedStream, sink: InspectedSi
         is_own = files.has_rows(destination) and not files.is_foreign_file(destination, job.qualify_origin(job.origin))
         return destination.stat().st_mtime if is_own else 0.0
 
-    is_own = stream.saved is not None or bool(sink.identity and sink.identity.request == call.node.request)
-    return parse_run_instant(sink.content.history.run) if is_own and sink.content.has_records else 0.0
+    identity = sink.identity
+    if not (identity and sink.content.has_records and (stream.saved or identity.request == call.node.request)):
+        return 0.0
+    # The id of the run that a submit starts has no time.
+    return parse_run_instant(sink.content.history.run) or identity.created_ms / 1000
 
 
 def _locate_record(call: CopyCall) -> Path:

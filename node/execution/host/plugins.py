@@ -593,7 +593,9 @@ class JobPlugins:
     def _find_last_result(self) -> tuple[float, Any]:
         """Return the time of the last result, and its entry in the source state unless the job's notes have that."""
         job = self.info.job
-        made_at = parse_run_instant(job.past.last_run) if job.past else 0.0
+        made_at = 0.0
+        if job.past and job.past.last_run:  # the id of the run that a submit starts has no time
+            made_at = parse_run_instant(job.past.last_run) or job.past.created_ms[0] / 1000
         # A full `collect copy` has no earlier runs, so it tells what it has found out.
         made_at, entry = job.hints.get(LAST_RESULTS_HINT, {}).get(self.info.stream_name, (made_at, None))
         draft = (job.bookmarks or {}).get(self.info.stream_name)

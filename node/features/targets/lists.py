@@ -59,7 +59,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
 
     for warning in reader.notices.pending.warnings:
         notice = (reader.notices.pending.notices or {}).get(warning, PLAIN_WARNING)  # a gap of the list stays one
-        plugins.notices.warn(notice.attach(f"the list of targets: {warning}"))
+        plugins.notices.report(notice.attach(f"the list of targets: {warning}"))
     return await _add_page_ends(spec, builder.finish_list())
 
 

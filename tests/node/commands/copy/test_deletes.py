@@ -240,7 +240,9 @@ def test_the_rows_of_another_source_stay(first: tuple[str, ...]) -> None:
     run_night(*NIGHTLY, *first)
     run_night("west.db", *NIGHTLY[1:])
     change("DELETE FROM t WHERE id IN (1, 4)")
-    [dismiss] = re.findall(r"keeps .* if that is intended, add --set (.*)", run_night(*NIGHTLY, *DELETE)[-1])
+    said = "\n".join(run_night(*NIGHTLY, *DELETE))
+    assert ("copied before it was set" in said) == (not first)
+    [dismiss] = re.findall(r"keeps .* if that is intended, add --set (.*)", said)
     assert run_night(*NIGHTLY, *DELETE, "--set", dismiss) == []
     assert read_numbers() == list(range(2 if first else 1, 8))
 

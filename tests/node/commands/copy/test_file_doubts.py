@@ -120,6 +120,16 @@ def test_without_a_list_of_files_only_an_old_file_may_be_empty(sink: tuple[str, 
     assert not read_result("*.csv", *sink).warnings
 
 
+def test_an_empty_file_does_not_replace_a_first_result_without_a_list() -> None:
+    write_ids("a.csv", 1)
+    write_ids("b.csv", 2)
+    read_result("*.csv", *TABLE)
+    forget_files_of_last_result()
+    write_ids("b.csv")
+    read_dismissal("b.csv: no rows, and written since the last result", "*.csv", *TABLE)
+    assert select_ids() == [1, 2]
+
+
 def test_a_folder_of_an_incomplete_run_is_a_gap() -> None:
     write_ids("a.csv", 1)
     read_result("a.csv", "out/")
