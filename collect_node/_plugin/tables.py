@@ -10,7 +10,7 @@ from collect_node._data.types import Field
 from collect_node._plugin.context import SITE, PluginContext
 from collect_node._plugin.data import Batch
 from collect_node._plugin.errors import Permanent, Retryable
-from collect_node._plugin.notices import NoticeText, as_note, as_warning
+from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node._plugin.outcomes import LOST_VALUES, UNAPPLIED_DELETES
 from collect_node._plugin.remedies import Phrase, SetOption
@@ -208,8 +208,9 @@ def report_kept_removals(context: PluginContext, place: str, batch: Batch, *, is
 
 
 def explain_overwritten_rows(place: str) -> NoticeText:
-    """Return the note that rows which the source no longer has stay, because another task has written them since."""
-    return as_note(f"{place} keeps rows that this source no longer has, because another job has written them since")
+    """Return the warning that rows which the source no longer has stay, because another task has written them since."""
+    problem = f"{place} keeps rows that this source no longer has, because another job has written them since"
+    return as_warning(f"{problem}; {Phrase('compare')} lists them")
 
 
 def _describe_unapplied_deletes(place: str, *, has_active_writer: bool = False) -> NoticeText:

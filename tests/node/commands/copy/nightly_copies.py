@@ -24,6 +24,7 @@ FULL = ("shop.db", "copy.db", "--table", "t", *UPSERT)
 NIGHTLY = (*FULL, *CURSOR)
 GAPS = re.compile(
     r"despite on_delete(?!.*restore has brought)|on_delete was not applied|again has rows|to which other rows refer"
+    r"|gone before it was set"
 )
 """The texts of the gaps of `on_delete`."""
 
