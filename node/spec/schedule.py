@@ -195,14 +195,6 @@ def format_run_instant(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y%m%dT%H%M%SZ")
 
 
-def parse_run_instant(run: str) -> float:
-    """Return the instant with which a run id begins, in seconds since 1970; 0 if it has none, as if it is imported."""
-    try:
-        return datetime.fromisoformat(run[: run.index("Z") + 1]).timestamp()
-    except ValueError:
-        return 0.0
-
-
 def format_instant_after(run: str) -> str:
     """Format the second after the instant with which a run id begins; "" if it has none, as an imported run may."""
     try:

@@ -13,8 +13,8 @@ from collect_node._plugin.bookmarks import LAST_RESULT_KEY
 from node.commands.copy import files
 from node.commands.copy.call import CopyCall
 from node.commands.copy.job import locate_endpoint
+from node.execution.host.job_info import parse_run_instant
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
-from node.spec.schedule import parse_run_instant
 from plugins.catalog.traits import get_traits
 from state import merge
 from state.storage.durable import replace_file

@@ -3,6 +3,7 @@
 import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -428,6 +429,14 @@ def replaces_rows(info: JobInfo, index: int) -> bool:
     if not info.job.replaces or "replace" not in info.get_sink_traits(index).modes:
         return False
     return info.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
+
+
+def parse_run_instant(run: str) -> float:
+    """Return the instant with which a run id begins, in seconds since 1970; 0 if it has none."""
+    try:
+        return datetime.fromisoformat(run[: run.index("Z") + 1]).timestamp()
+    except ValueError:
+        return 0.0
 
 
 def _fill_due_time(job: Job) -> Job:

@@ -43,7 +43,7 @@ from node.execution.host.change_rules import build_change_context, locate_change
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
-from node.execution.host.job_info import BufferStatus, JobInfo, read_job_info, replaces_rows
+from node.execution.host.job_info import BufferStatus, JobInfo, parse_run_instant, read_job_info, replaces_rows
 from node.execution.host.notices import JobNotices
 from node.execution.host.outside_errors import shut_down_outside_plugin
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
@@ -67,7 +67,6 @@ from node.spec.functions import get_function_name
 from node.spec.masks import hides_values
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
-from node.spec.schedule import parse_run_instant
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
