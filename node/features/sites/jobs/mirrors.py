@@ -6,7 +6,7 @@ A site cannot read the sink, so the receiver counts. The counts are part of the 
 from collections.abc import Callable, Collection
 
 from collect_node._plugin.changes import TableState
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import LOST_ROWS
 from collect_node.plugin import Batch, blame_table
 from node.execution.host.plugins import JobPlugins
 from node.execution.remote.deliveries import Head
@@ -47,7 +47,7 @@ class SiteMirrors:
             head.mirrors[name].min_rows = 0
             stream = name if self._plugins.binder.has_several_streams else ""
             refresh = self._plugins.info.suggest_rerun().narrow(stream, at_site=True)
-            self._plugins.notices.report(as_warning(str(build_lost_rows_error(name, "site", refresh))))
+            self._plugins.notices.report(LOST_ROWS.attach(str(build_lost_rows_error(name, "site", refresh))))
 
     async def record_batch(self, head: Head, batch: Batch) -> None:
         """Note a batch before it is written. Raises TableError if it deletes rows that somebody else has added."""

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import LOST_ROWS
 from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import (
     Checkpoint,
@@ -287,7 +288,7 @@ class _ReceivedRun:
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published rows are missing: {missing}", code="sink-behind")
-                self._plugins.notices.report(as_warning(describe_missing_rows(self._plugins.info, missing)))
+                self._plugins.notices.report(LOST_ROWS.attach(describe_missing_rows(self._plugins.info, missing)))
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
