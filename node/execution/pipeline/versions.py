@@ -102,7 +102,7 @@ class VersionFilter:
     async def _read_stored_versions(
         self, given: Batch, keys: Sequence[Sequence[Any]], late: Sequence[int]
     ) -> dict[RowKey, ordering.SortKey | None]:
-        """Return the versions that the sink has for the records at the indexes `late`. Each record has one of `keys`."""
+        """Return the versions that the sink has for the records at the indexes `late`. `keys` has all their keys."""
         info = self._plugins.info
         traits = info.get_sink_traits(self._index)
         if traits.has(Comparable):
