@@ -71,7 +71,7 @@ LAYERS = {
         "collect_node",
         "plugins", "msgspec", "aiohttp", "aiormq", "asyncmy", "asyncpg", "bson", "jmespath", "obstore", "pamqp",
         "pyarrow", "pymongo", "redis", "yarl", "feedparser", "multidict", "protego", "selectolax", "webencodings",
-        "apprise", "playwright", "python_socks", "packaging", "cachetools", "chardet",
+        "apprise", "playwright", "python_socks", "packaging", "cachetools", "chardet", "xxhash",
         "backports.zstd", "compression.zstd",  # the standard library has the second since Python 3.14
         "pgpq", "asyncssh", "clickhouse_connect", "deltalake", "duckdb", "fastavro", "lxml", "pyiceberg",
         "python_calamine", "sqlalchemy", "jwt", "urllib3", "confluent_kafka", "botocore", "psutil",

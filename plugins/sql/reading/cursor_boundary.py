@@ -25,6 +25,7 @@ from plugins.sql.reading.row_filter import (
     build_comparison,
     is_natively_ordered,
     is_usable_time,
+    narrow_untyped_column,
     where_not_null,
     where_null_cursor,
 )
@@ -180,7 +181,10 @@ def narrow_to_group(
     db: Database, relation: Relation, column: Column, group: KeyGroup, max_time: str
 ) -> Sequence[SqlCondition]:
     """Return conditions that spare the database rows outside the group. The reader still has to check each row."""
-    conditions = [_where_in_group(db, column, group, max_time)] if is_natively_ordered(column) else []
+    if is_natively_ordered(column):
+        conditions = [_where_in_group(db, column, group, max_time)]
+    else:
+        conditions = narrow_untyped_column(db, column, group.low)
     if isinstance(group.keys, list) and group.low is None:
         keyset = Keyset(db, [replace(key, descending=False) for key in relation.order])
         ranges = (

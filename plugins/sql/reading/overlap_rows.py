@@ -9,12 +9,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from collect_node._data import ordering
 from collect_node._data.values import to_json_value
 from plugins.shared.reading.overlap import CursorRow, Search, Window
-from plugins.sql.database import Column, Database, Row, SqlCondition, join_and
+from plugins.sql.database import PLACEHOLDER, Column, Database, Row, SqlCondition, join_and
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads
-from plugins.sql.reading.row_filter import build_comparison, is_natively_ordered
+from plugins.sql.reading.row_filter import build_comparison, is_natively_ordered, is_plain_number, narrow_untyped_column
 from plugins.sql.reading.scan import KeysetScan
 
 
@@ -63,10 +64,10 @@ async def _read_windows(db: Database, group: Sequence[tuple[TableSearch, Window]
     async with guard_reads(db, *(search.relation for search, _ in group)):
         page = await db.fetch_page(statement, [value for part in parts for value in part.values], (), sys.maxsize)
 
-    found: list[list[Row]] = [[] for _ in group]
+    rows_by_part: list[list[Row]] = [[] for _ in group]
     for row in page.rows:
-        found[row[0]].append(row)
-    return [_decode_rows(db, search, rows) for (search, _), rows in zip(group, found, strict=True)]
+        rows_by_part[row[0]].append(row)
+    return [_decode_rows(db, search, rows) for (search, _), rows in zip(group, rows_by_part, strict=True)]
 
 
 def _select_window(db: Database, number: int, search: TableSearch, window: Window) -> SqlCondition:
@@ -100,9 +101,24 @@ def _decode_rows(db: Database, search: TableSearch, rows: Sequence[Row]) -> list
 async def _scan_window(db: Database, search: TableSearch, window: Window) -> list[CursorRow]:
     """Compare the values of all rows here, because the database orders them differently."""
     relation, cursor, _ = search
+    low = window.low
+    if not db.typed and is_plain_number(window.high):
+        low = ordering.pick_higher(low, await _find_last_number(db, search, window))
+    scan = KeysetScan(db, relation.select_column(cursor), relation.order, narrow_untyped_column(db, cursor, low))
+
     rows: list[CursorRow] = []
-    async for page in KeysetScan(db, relation.select_column(cursor), relation.order).read_column(cursor):
+    async for page in scan.read_column(cursor):
         rows += window.select_rows(page)
         if len(rows) > 2 * window.limit:
             rows = window.select_rows(rows)
     return window.select_rows(rows)
+
+
+async def _find_last_number(db: Database, search: TableSearch, window: Window) -> Any:
+    """Return the lowest value that a window in SQLite can have, if its numbers alone fill it. Otherwise None."""
+    name = search.cursor.quoted
+    numbers = f"FROM {search.relation.source} WHERE typeof({name}) IN ('integer', 'real') AND {name} < {PLACEHOLDER}"
+    statement = f"SELECT {name} {numbers} ORDER BY {name} DESC LIMIT 1 OFFSET {window.limit - 1}"
+    async with guard_reads(db, search.relation):
+        rows = await db.fetch_rows(statement, window.high)
+    return rows[0][0] if rows else None

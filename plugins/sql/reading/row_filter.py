@@ -20,7 +20,7 @@ import msgspec
 from collect_node._data import ordering
 from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected
 from plugins.shared.reading.boundary import KeyGroup
-from plugins.sql.database import TIME_KINDS, Column, Database, SqlCondition, join_or
+from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column, Database, SqlCondition, join_or
 
 MIN_CURSOR_TIME = "0001-01-01"
 """Lower times, such as zero dates and `-infinity`, cannot become a cursor."""
@@ -44,6 +44,23 @@ def where_null_cursor(db: Database, column: Column, max_time: str) -> SqlConditi
         return is_null
     too_early = build_comparison(db, column, "<", MIN_CURSOR_TIME)
     return join_or([is_null, too_early, build_comparison(db, column, ">=", max_time)])
+
+
+def narrow_untyped_column(db: Database, column: Column, low: Any) -> list[SqlCondition]:
+    """Spare the reader most of the rows below `low` in SQLite, whose values each have their own type."""
+    key = None if db.typed else ordering.to_sort_key(low)
+    name = column.quoted
+    if key is not None and key[0] == ordering.INSTANT:
+        day = ordering.move_back(low, 86_400)[:10]  # no offset is larger than that
+        return [SqlCondition(f"({name} >= {PLACEHOLDER} OR {name} LIKE ' %')", (day,))]
+    if key is not None and is_plain_number(low):
+        return [SqlCondition(f"({name} >= {PLACEHOLDER} OR typeof({name}) = 'text')", (low,))]
+    return []
+
+
+def is_plain_number(value: Any) -> bool:
+    """Check whether SQLite can take a value as a number."""
+    return type(value) in (int, float) and abs(value) < 2**63
 
 
 def is_usable_time(text: str, max_time: str) -> bool:
