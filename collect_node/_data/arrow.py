@@ -250,7 +250,7 @@ def cast_column(column: pa.ChunkedArray, target: Type) -> pa.ChunkedArray | None
 def _cast_between_types(
     column: pa.ChunkedArray, own: Type, target: Type, arrow_type: pa.DataType
 ) -> pa.ChunkedArray | None:
-    """Cast a column that is not text, if Arrow's cast is exact or raises. `arrow_type`: that of `target`."""
+    """Cast a column that is not text, if Arrow's cast is exact or raises. `arrow_type`: the Arrow type of `target`."""
     if own == target:
         return column.cast(arrow_type)
 

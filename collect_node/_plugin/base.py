@@ -1129,7 +1129,7 @@ class Transform(Plugin[OptionsT]):
 
 
 async def read_source(source: Source[Any], context: PluginContext, options: Any) -> AsyncGenerator[Batch, None]:
-    """Yield all batches of a new source with these options, and shut it down. `context`: that of the sink."""
+    """Yield all batches of a new source with these options, and shut it down. `context`: the context of the sink."""
     await source.initialize(replace(context, options=options))
     try:
         request = CollectRequest(task="", run="")

@@ -106,7 +106,7 @@ class TaskReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How one assignment is doing at a site. It contains no values of rows.
 
     - `task`: the id in the main mesh.
-    - `state`: that of the task at the site, or "refused" if the site cannot or may not run it.
+    - `state`: the state of the task at the site, or "refused" if the site cannot or may not run it.
     - `last_run`: the state of its last run that has ended.
     - `error`, `code`: why it is refused, or why its last run has failed.
     - `warnings`: for example that the log of the source is growing while the buffer is full.
@@ -136,7 +136,7 @@ class SiteReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     - `at`: the time by the site's clock, in seconds since the epoch. Ages are measured against it.
     - `buffer_bytes`, `buffer_limit`: how much of its buffer is used, and its size.
     - `buffer_full_at`: when collection last had to wait for room in the buffer.
-    - `warnings`: those that concern no assigned task, for example that its clock is wrong.
+    - `warnings`: the warnings that concern no assigned task, for example that its clock is wrong.
     """
 
     version: str = ""
@@ -175,7 +175,7 @@ class SyncRequest(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     - `previous`: the last instance that the main mesh has accepted from this disk, and those that were started since.
       Empty at the first start. If there are too many, keep the first and the latest.
-    - `digest`: that of the assignments which the site has. `tasks`: the ids of all tasks that it keeps.
+    - `digest`: the digest of the assignments which the site has. `tasks`: the ids of all tasks that it keeps.
     - `computer`: a random id, which changes when the data directory is started on another computer or at another path.
     - `is_copy`: it was copied there while the site was running, so the original may still run.
     - `is_restored`: its files are copies of those of a running site, although the computer seems to be the same.
@@ -221,7 +221,7 @@ class SyncAnswer(msgspec.Struct, kw_only=True):
 class SiteTask(msgspec.Struct, kw_only=True):
     """One task at one site, as the site last reported it.
 
-    - `state`: that of the task at the site; "pending" until the site has fetched it, or "refused".
+    - `state`: the state of the task at the site; "pending" until the site has fetched it, or "refused".
     - `paused`: the main mesh wants it paused at this site. `state` shows whether that has arrived.
     - `backlog_records`, `backlog_bytes`: collected, but not yet delivered.
     - `data_age`: the seconds since the time up to which the sink has the site's data. It grows while the site is
@@ -272,7 +272,7 @@ class Site(msgspec.Struct, kw_only=True):
     - `buffer_full`: collection waits for room in the buffer.
     - `warnings`: for example that a clone of the site was refused.
     - `problems`: all that is wrong with the site and its `tasks`, the most serious first.
-    - `status`: that of the first problem. Without one, it is `state`, or "paused" if all its tasks are paused.
+    - `status`: the status of the first problem. Without one, it is `state`, or "paused" if all its tasks are paused.
     """
 
     name: str

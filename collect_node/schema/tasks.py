@@ -194,7 +194,8 @@ class StreamStatus(msgspec.Struct, kw_only=True):
 class ChangeTable(msgspec.Struct):
     """A table whose copy does not follow the log. `state` is "loading", "stopped" or "dropped".
 
-    `reason`: the cause, and for a stopped table the remedy. `code`: that of the error, if one has stopped the table.
+    `reason`: the cause, and for a stopped table the remedy. `code`: the code of the error, if one has stopped the
+    table.
     """
 
     name: str
@@ -495,7 +496,7 @@ class SubmitPlan(msgspec.Struct, kw_only=True):
     - `nodes`: the names of the live nodes that could run the task now.
     - `shards`: the number of shards that the source is asked to cut a table into. It decides when a run starts, and
       makes fewer for little data. Null if `range.step` decides.
-    - `limits`: those that the task sets.
+    - `limits`: the limits that the task sets.
     - `losses`: the rows of a deleted task of this name that the new one would replace. They need `yes=true`.
     - `missing_tasks`: the names in `after` that no task has, each with its entry in `warnings`.
     """
@@ -755,7 +756,8 @@ class StreamPage(ResultPage, kw_only=True):
 class EditPlan(msgspec.Struct, kw_only=True):
     """What replacing the spec of a task would do.
 
-    - `revision`: that of the task with which the new spec was compared. Send it as If-Match to apply the change.
+    - `revision`: the revision of the task with which the new spec was compared. Send it as If-Match to apply the
+      change.
     - `changes`: the current and the new values by JSON pointer.
     - `effects`: what happens after the change, as sentences.
     - `starts_over`: the task, or some of its tables, would be collected again from the beginning.

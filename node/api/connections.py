@@ -22,7 +22,10 @@ RETRY_AFTER = 1.0
 
 
 class ConnectionLimits:
-    """Tracks the connections of one server and the bodies arriving on them. `busy`: those within a request."""
+    """Tracks the connections of one server and the bodies arriving on them.
+
+    `busy`: the connections within a request.
+    """
 
     def __init__(self) -> None:
         self.busy: set[web.RequestHandler] = set()

@@ -26,7 +26,10 @@ _SCHEME = re.compile(r"[a-z][a-z0-9+.-]*")
 
 
 class SystemCatalog:
-    """The systems of this host. `by_name`, `by_scheme`: those that work. `broken`: the others, with the reason."""
+    """The systems of this host.
+
+    `by_name`, `by_scheme`: the systems that work. `broken`: the others, with the reason.
+    """
 
     def __init__(self) -> None:
         self.by_name: dict[str, System] = {}

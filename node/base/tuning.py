@@ -50,7 +50,7 @@ def tune_interpreter() -> None:
 def schedule_garbage_sweeps(
     call_later: Callable[[float, Callable[[], None]], object], max_blocks: float = math.inf
 ) -> None:
-    """Run a full garbage collection from time to time. `call_later`: that of the event loop.
+    """Run a full garbage collection from time to time. `call_later`: the scheduling function of the event loop.
 
     With the thresholds of `tune_interpreter`, a process that runs small jobs collects only after thousands of them, and
     never frees the reference cycles that were still in use then. See `make bench ONLY=site-growth`.

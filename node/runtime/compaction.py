@@ -403,7 +403,7 @@ class Compactor:
         The submission becomes live again if part of it is live here, or if the copies differ. In that case the counts
         in their headers may all be wrong for the merged facts, and the next compaction counts again.
 
-        `heads`: those that the slot has with this row, if they are known.
+        `heads`: the heads that the slot has with this row, if they are known.
         """
         row = functools.reduce(merge_rows, copies)
         facts = decompress_facts(row.data)

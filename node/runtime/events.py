@@ -43,7 +43,10 @@ def _select_task_event(event: StreamEvent, task: str) -> StreamEvent | None:
 
 
 class EventStream:
-    """Call `publish` on the loop. There may be any number of listeners. `last_number`: that of the newest event."""
+    """Call `publish` on the loop. There may be any number of listeners.
+
+    `last_number`: the number of the newest event.
+    """
 
     def __init__(self) -> None:
         self.last_number = 0

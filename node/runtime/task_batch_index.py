@@ -71,7 +71,7 @@ class _TaskResult(NamedTuple):
 
 
 class _CountedSubmission(NamedTuple):
-    """A submission in memory. `tasks`: those that were read one by one; None for a deleted one.
+    """A submission in memory. `tasks`: the tasks that were read one by one; None for a deleted one.
 
     `uncounted`: the causes that are not in `tally` yet.
     """

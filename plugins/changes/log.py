@@ -30,8 +30,8 @@ class Change(NamedTuple):
 class Commit(NamedTuple):
     """The end of a transaction, or progress of the log between transactions. Reading can resume at `position`.
 
-    `time`: that of the commit, in seconds since the epoch; None if nothing was committed. `urgent`: the server waits
-    for `confirm_position`.
+    `time`: the time of the commit, in seconds since the epoch; None if nothing was committed. `urgent`: the server
+    waits for `confirm_position`.
     """
 
     position: Any

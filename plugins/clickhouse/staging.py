@@ -38,7 +38,10 @@ _FILLABLE = re.compile(r"Date|DateTime(\(.*)?|DateTime64\([0369].*|Enum(8|16)\(.
 
 
 class TableStager:
-    """Stages rows for one table. `write`: those that are not committed yet. `columns`: the columns that they need."""
+    """Stages rows for one table.
+
+    `write`: the rows that are not committed yet. `columns`: the columns that they need.
+    """
 
     def __init__(self, preparer: TablePreparer, write: StagedWrite, *, is_mirror: bool) -> None:
         self._preparer = preparer

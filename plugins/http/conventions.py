@@ -90,7 +90,7 @@ class Convention(NamedTuple):
 def list_conventions(
     response: HttpResponse, content: PageContent, envelope: Envelope, path: Selector
 ) -> list[Convention]:
-    """List the ways of paging that fit a first page. `path`: that of its records."""
+    """List the ways of paging that fit a first page. `path`: the path of its records."""
     conventions: list[Convention] = []
     token = envelope.find_token()
     if token is not None:

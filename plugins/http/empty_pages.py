@@ -128,7 +128,10 @@ class EmptyPages:
     # ---- logins
 
     async def find_login_refusal(self, response: HttpResponse, *, usual: Status | None) -> LoginRefusal | None:
-        """Return why a new login may help a response with status 200, or None. `usual`: that of the page before."""
+        """Return why a new login may help a response with status 200, or None.
+
+        `usual`: the usual code of the page before.
+        """
         envelope = read_status_envelope(response.document) or read_envelope_with_detail(response.document)
         if envelope is None and not _only_mentions_login(response):
             return None

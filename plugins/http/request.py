@@ -29,10 +29,10 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to send.
 
     `body`: text is sent as it is, other values as JSON, or as a form if the header Content-Type says so. `timeout`:
-    seconds for the whole exchange. `max_bytes`: limit of the decompressed response. `format`: that of the response.
-    `follow`: follow redirects. Otherwise the redirect is the response. `cache`: seconds for which an `HttpClient` may
-    take the response from the cache; None: it does not use the cache. `is_large`: `timeout` applies to each part of
-    the response instead. `encoding`: that of the response, if the task states it.
+    seconds for the whole exchange. `max_bytes`: limit of the decompressed response. `format`: the format of the
+    response. `follow`: follow redirects. Otherwise the redirect is the response. `cache`: seconds for which an
+    `HttpClient` may take the response from the cache; None: it does not use the cache. `is_large`: `timeout` applies to
+    each part of the response instead. `encoding`: the encoding of the response, if the task states it.
 
     For error messages, `page` is the number of the page, and `counters` are the parameters whose numbers may be shown.
     """

@@ -135,7 +135,7 @@ def _match_fields(
 
 
 def _rename_parts(values: pa.Array, wanted: iceberg.IcebergType, siblings: Sequence[MappedField], name: str) -> Any:
-    """Give the fields of the structs in a column their current names. `name`: that of the column in the file."""
+    """Give the fields of the structs in a column their current names. `name`: the name of the column in the file."""
     if wanted.is_primitive:
         is_uuid = isinstance(wanted, iceberg.UUIDType) and values.type == pa.binary(16)
         return pa.ExtensionArray.from_storage(pa.uuid(), values) if is_uuid else values

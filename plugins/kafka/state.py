@@ -54,7 +54,7 @@ _LEADER_ERRORS = ("LEADER_NOT_AVAILABLE", "NOT_LEADER_FOR_PARTITION", "OFFSET_NO
 
 
 class StoredPosition(msgspec.Struct, frozen=True, kw_only=True):
-    """The checkpoint of a shard. `topics`: those to which it has sent messages.
+    """The checkpoint of a shard. `topics`: the topics to which it has sent messages.
 
     `old_key_topics`: the topics of the task that version 3.0.0 has begun. They keep its keys, whose bytes decide the
     partition of a row. None: that version has written this checkpoint.

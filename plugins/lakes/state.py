@@ -206,7 +206,7 @@ def name_writer(task: str) -> str:
 
 
 class TaskFolder:
-    """The states of one task. `state`: that of the task itself."""
+    """The states of one task. `state`: the state of the task itself."""
 
     def __init__(self, store: FileStore, task: str) -> None:
         self.store = store

@@ -116,7 +116,7 @@ class WindowFilter:
 async def find_highest_value(
     reader: Reader, user_filter: MongoFilter, since: Since, max_time: str, clock: Callable[[], float]
 ) -> HighestValue:
-    """Find the highest value of the field from `since.value` on. `clock`: that of the node."""
+    """Find the highest value of the field from `since.value` on. `clock`: the clock of the node."""
     began = clock()
     highest, server_time = await _find_maximum(reader, user_filter, since, max_time)
     now = clock()

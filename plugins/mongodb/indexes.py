@@ -92,7 +92,10 @@ def _has_fields(index: Index, fields: Sequence[str], *, unique: bool) -> bool:
 
 
 def _explain_unusable(index: Index, collation: Any, *, unique: bool) -> str:
-    """Return why an index on the right fields does not serve; "" if it does. `collation`: that of the collection."""
+    """Return why an index on the right fields does not serve; "" if it does.
+
+    `collation`: the collation of the collection.
+    """
     if unique and not index.get("unique"):
         return "is not unique"
     if "partialFilterExpression" in index:

@@ -150,7 +150,7 @@ class _Metadata(NamedTuple):
 class ImageDecoder:
     """Decodes the `Rows` that have one `TableMap`.
 
-    `columns`: those that the records shall have, from `describe_table` and optionally `make_exact`. Each value
+    `columns`: the columns that the records shall have, from `describe_table` and optionally `make_exact`. Each value
     is passed through its `Column.to_json`. Raises TableMismatch if the map does not fit the `layout`.
 
     The map may lack columns at the end of the table, which were added since. If the map has names, columns are

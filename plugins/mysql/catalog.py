@@ -42,7 +42,7 @@ CASCADE_PAUSE = 5
 class TableDefinition(NamedTuple):
     """A table as the server defines it.
 
-    `text`: that of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem.
+    `text`: the result of SHOW CREATE TABLE. Without `form`, `described` and `layout` it has a problem.
     `key_defaults`: see `TableOrigin`.
     """
 
@@ -104,7 +104,7 @@ async def _read_create_table(db: Mysql, name: TableName) -> str:
 
 
 async def _describe_table(db: Mysql, name: TableName, text: str) -> TableDefinition:
-    """Describe a table, or say why it cannot be followed. `text`: that of SHOW CREATE TABLE."""
+    """Describe a table, or say why it cannot be followed. `text`: the result of SHOW CREATE TABLE."""
     quoted = db.quote_name(*name)
     engine = "".join(re.findall(r"^\) ENGINE=(\w+)", text, re.MULTILINE)[:1])
     if not text.startswith("CREATE TABLE") or engine.upper() in ("FEDERATED", "MRG_MYISAM", "CONNECT", "SPIDER"):

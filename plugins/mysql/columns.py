@@ -109,7 +109,7 @@ def normalize_declaration(declaration: str) -> str:
 
 
 def parse_column(clause: Sequence[str], collation: str, server: ServerRules) -> ParsedColumn:
-    """Parse a name, a type and attributes. `collation`: that of the table. Raises UnknownSyntax."""
+    """Parse a name, a type and attributes. `collation`: the collation of the table. Raises UnknownSyntax."""
     tokens = deque(clause)
     try:
         column = FormColumn(unquote_name(tokens.popleft()), _take_type(tokens), collation)

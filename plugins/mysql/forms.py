@@ -149,7 +149,10 @@ class _FormEditor:
         self._need_load("its text was converted to another character set")
 
     def apply_column_clause(self, verb: str, tokens: Sequence[str], *, optional: bool) -> None:
-        """Apply a clause on a column. `tokens`: those after the verb. `optional`: it has IF EXISTS or IF NOT EXISTS."""
+        """Apply a clause on a column.
+
+        `tokens`: the tokens after the verb. `optional`: it has IF EXISTS or IF NOT EXISTS.
+        """
         if verb == "ADD":
             definitions = split_lists(tokens[1:-1]) if tokens[0] == "(" else [tokens]
             for definition in definitions:

@@ -57,7 +57,7 @@ _MOVES_COLUMN = re.compile(r" (FIRST|AFTER|PRIMARY)\b")
 class Statement(NamedTuple):
     """A statement of the binary log, classified.
 
-    `tables`: those that DDL changes. `name`: that of a savepoint or a dropped database, or the id of XA.
+    `tables`: the tables that DDL changes. `name`: the name of a savepoint or a dropped database, or the id of XA.
     `summary`: its first words, which contain no values. `clauses`: the tokens of each clause of an ALTER TABLE.
     `only_renames`: it gives the first of two `tables` the name of the second.
     """
@@ -116,7 +116,7 @@ def _parse_ddl(tokens: Sequence[str], words: str, database: str) -> Statement:
 
 
 def _parse_alter_table(tokens: Sequence[str], words: str, database: str, name_index: int) -> Statement:
-    """Classify an ALTER TABLE by the worst of its clauses. `name_index`: that of the token after TABLE."""
+    """Classify an ALTER TABLE by the worst of its clauses. `name_index`: the index of the token after TABLE."""
     tables = _read_table(tokens, name_index, database)
     for other in re.finditer(r" (RENAME( TO| AS)?(?! (COLUMN|INDEX|KEY)\b)|(WITH|TO|CONVERT) TABLE) ", words):
         tables += _read_table(tokens, words.count(" ", 0, other.end()), database)

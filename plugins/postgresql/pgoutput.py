@@ -31,7 +31,10 @@ class LogColumn(NamedTuple):
 
 
 class LogRelation(NamedTuple):
-    """The columns that the next changes of a table have. `replica_identity`: those by which the log names a row."""
+    """The columns that the next changes of a table have.
+
+    `replica_identity`: the columns by which the log names a row.
+    """
 
     name: str
     columns: Sequence[LogColumn]

@@ -28,7 +28,10 @@ class ScratchTables:
         self._unlogged: set[str] = set()
 
     async def ensure_table(self, schema: str | None, query: str) -> TableName:
-        """Create a table with the columns of a query, unless the transaction has it. `schema`: that of the sink."""
+        """Create a table with the columns of a query, unless the transaction has it.
+
+        `schema`: the schema of the sink.
+        """
         if not self._schema:
             [[self._schema]] = await self._db.fetch_rows(_CHOOSE_SCHEMA, schema)
         name = INTERNAL_PREFIX + hashlib.blake2b(query.encode(), digest_size=8, salt=self._salt).hexdigest()

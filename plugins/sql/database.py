@@ -170,7 +170,7 @@ class OpenTransaction(NamedTuple):
     """A transaction of another session. Times are in nanoseconds since the epoch, by the server's clock.
 
     `process`: the id of its session, if it has one. `writes`: it has begun to change the relations in question.
-    `began`: None if the server does not show it. `utc_offset`: that of the server's time zone.
+    `began`: None if the server does not show it. `utc_offset`: the offset of the server's time zone.
     """
 
     id: str
@@ -225,8 +225,8 @@ class TableSchema(msgspec.Struct, frozen=True, kw_only=True):
 class TableSurvey(msgspec.Struct, kw_only=True):
     """The tables of all schemas. Their names are qualified; see `plugins.shared.tables.names`.
 
-    `tables`: those to copy, with their estimated row counts. `extension_tables`: for each extension, its tables. They
-    are left out, unless `user_rows` has a subquery that selects the rows which the user has added.
+    `tables`: the tables to copy, with their estimated row counts. `extension_tables`: for each extension, its tables.
+    They are left out, unless `user_rows` has a subquery that selects the rows which the user has added.
     `unreadable_schemas`: the tables of each; they are left out too.
     """
 

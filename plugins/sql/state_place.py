@@ -18,7 +18,7 @@ MAX_SUFFIX_BYTES = 40
 class StatePlace(NamedTuple):
     """Where the state tables of a schema are.
 
-    `schema`: that of the state tables. `suffix`: the end of their names. `lacks_schema`: the user's is missing.
+    `schema`: the schema of the state tables. `suffix`: the end of their names. `lacks_schema`: the user's is missing.
     """
 
     schema: str | None

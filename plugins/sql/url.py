@@ -133,8 +133,8 @@ def list_example_urls() -> list[str]:
 class DatabaseUrl(msgspec.Struct, frozen=True, kw_only=True):
     """A database. `path`: its file, if it is one; the other fields are for servers.
 
-    `other_servers`: the hosts and ports to try after the first. `roles`: those that the server may have, the preferred
-    one first; empty for any. `tls` and the fields after it come from the parameters of the URL.
+    `other_servers`: the hosts and ports to try after the first. `roles`: the roles that the server may have, the
+    preferred one first; empty for any. `tls` and the fields after it come from the parameters of the URL.
     """
 
     dialect: Dialect

@@ -67,7 +67,10 @@ class TableCursor:
         self._type = self._fields[since.field].type
 
     def find_highest_value(self, max_time: str, clock: Callable[[], float]) -> HighestValue:
-        """Find the highest usable value. `clock`: that of the node, because few dialects tell their own with a zone."""
+        """Find the highest usable value.
+
+        `clock`: the clock of the node, because few dialects tell their own with a zone.
+        """
         top = present = self._select_maximum(~self._select_unusable(max_time))
         now = clock()
         if future.is_ahead(top, now):

@@ -48,7 +48,7 @@ class Task(Journal[int], omit_defaults=True):
 class SinkTableState(msgspec.Struct):
     """What the sink remembers about one table.
 
-    `columns`: those that the sink has made, with their own types. `owner`: the task that has written all rows.
+    `columns`: the columns that the sink has made, with their own types. `owner`: the task that has written all rows.
     `step`: what is next while the table is being created; see `tables`. `saved`: the chunks with its rows meanwhile.
     """
 

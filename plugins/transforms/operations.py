@@ -41,7 +41,7 @@ REDACTED = "***"
 
 
 def list_null_texts(target: Type, null: Collection[str]) -> frozenset[str]:
-    """Return the texts that a cast turns into null. `null`: those that the task names."""
+    """Return the texts that a cast turns into null. `null`: the texts that the task names."""
     return frozenset(null if target.kind == "text" else [*null, ""])
 
 

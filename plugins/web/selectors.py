@@ -99,7 +99,7 @@ def split_attribute(css: str) -> tuple[str, str | None]:
 
 
 def check_selector(option: str, selector: AnySelector, name: str = "") -> None:
-    """Raise InvalidOption if the selector cannot work. `name`: that of its field."""
+    """Raise InvalidOption if the selector cannot work. `name`: the name of its field."""
     for part in expand_selector(selector) or [FieldSelector()]:
         if part.xpath:
             require_package(option, "lxml", "web")

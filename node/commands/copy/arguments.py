@@ -858,7 +858,7 @@ def find_default_schema(table: Mapping[str, Any]) -> str:
 def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, address: str) -> None:
     """Tell the sink where the table goes: into a table, a subfolder, or the single file. Raises UsageError.
 
-    `table`: the name of the source's only table, or `{stream}` for several. `address`: that of the sink.
+    `table`: the name of the source's only table, or `{stream}` for several. `address`: the address of the sink.
     """
     if unknown := re.search(r"\{\w+\}", arguments.sink_table.replace(STREAM_PLACEHOLDER, "")):
         raise UsageError(

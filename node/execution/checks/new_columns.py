@@ -33,7 +33,10 @@ HELD_KEY = "\nheld columns"
 
 
 class NewColumns(NamedTuple):
-    """The new columns that reach the sinks and may have values below the cursor. `proven`: those that are seen to."""
+    """The new columns that reach the sinks and may have values below the cursor.
+
+    `proven`: the columns that are seen to.
+    """
 
     names: Sequence[str] = ()
     proven: Sequence[str] = ()

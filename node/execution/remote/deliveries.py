@@ -53,7 +53,7 @@ class SiteRun(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class StoppedTable(msgspec.Struct, frozen=True, omit_defaults=True):
     """A table whose changes the sink does not take; see `stopped_tables`.
 
-    `sealed_error`: that of `SessionOutput`. `is_loading`: a new load has begun, and the sink takes that.
+    `sealed_error`: the sealed error of `SessionOutput`. `is_loading`: a new load has begun, and the sink takes that.
     """
 
     sealed_error: Annotated[str, Meta(max_length=4000)] = ""

@@ -98,7 +98,7 @@ async def read_first_batch(batches: AsyncIterator[Batch]) -> Batch:
 
 
 class _Side:
-    """The selected rows of one stream. `rows`: those that were read and not yet compared. `first`: of the source."""
+    """The selected rows of one stream. `rows`: the rows that were read and not yet compared. `first`: of the source."""
 
     def __init__(
         self,

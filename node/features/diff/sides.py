@@ -189,7 +189,7 @@ class StreamRows:
         return self._reader if isinstance(self._reader, ReadsByKey) and not self._steps else None
 
     async def explain_uncompared_columns(self, foreign: Sequence[str]) -> dict[str, str]:
-        """Map each column that a comparison leaves out to the reason. `foreign`: those that only the copy has."""
+        """Map each column that a comparison leaves out to the reason. `foreign`: the columns that only the copy has."""
         unread = await self.list_unread_columns()
         varying = dict.fromkeys(sorted(self.ignored), "each run gives it another value")
         inexact = await self._explain_composite_columns() | self._explain_array_columns()

@@ -55,7 +55,10 @@ class Admissions(msgspec.Struct, frozen=True):
 
 
 class AdmitJobs(Call[Admissions], name="rate.admit"):
-    """A steward -> the coordinator of the key: admit up to `jobs` jobs of this priority. `rate`: that of their task."""
+    """A steward -> the coordinator of the key: admit up to `jobs` jobs of this priority.
+
+    `rate`: the rate of their task.
+    """
 
     key: str
     steward: NodeId

@@ -54,7 +54,7 @@ log = get_logger(__name__)
 class SweepRequest(msgspec.Struct, kw_only=True):
     """With `field` and `values`: erase these records. Without: apply the rules. `task`: a name, an id or a pattern.
 
-    `tenant_epoch`: that of the sender's token. Older tasks are those of a deleted tenant, and are left out.
+    `tenant_epoch`: the tenant epoch of the sender's token. Older tasks are those of a deleted tenant, and are left out.
     """
 
     tenant: str | None = None

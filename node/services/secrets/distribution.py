@@ -97,7 +97,7 @@ class ReplaceVariable(Call[bool], name="secret-replace-variable"):
 
 
 class _Receipt(msgspec.Struct, frozen=True, array_like=True):
-    """The version that this node has applied last. `digest`: that of the value, if the node has stored one."""
+    """The version that this node has applied last. `digest`: the digest of the value, if the node has stored one."""
 
     version: SecretVersion
     digest: bytes = b""

@@ -71,7 +71,7 @@ class DailyCounts:
 class TenantUse(msgspec.Struct, kw_only=True):
     """One tenant's use of one node. `kept`: its tasks in any state. `portion`: the jobs that the node wants to run.
 
-    `epoch`: that of the tenant on the node. `variables`: the environment variables that set its secrets there.
+    `epoch`: the epoch of the tenant on the node. `variables`: the environment variables that set its secrets there.
     """
 
     tasks: int = 0

@@ -37,8 +37,8 @@ DamagedEnvelope = tuple[int, str, int, int, int, str]
 
 class TaskOutputs(TypedDict):
     """What the ledger says about a task's folders. `only`: the task has one sink. `written`: run -> records.
-    `nodes`: those that can reach the folders. `plugins`: folder -> sink, unless the built-in file sinks can check it.
-    `written_by_path`: takes the place of `written` for the folder of each of several streams.
+    `nodes`: the nodes that can reach the folders. `plugins`: folder -> sink, unless the built-in file sinks can check
+    it. `written_by_path`: takes the place of `written` for the folder of each of several streams.
     """
 
     id: str

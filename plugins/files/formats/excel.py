@@ -196,7 +196,10 @@ class _Scan:
     )
 
     def look_for_table(self, row_number: int) -> None:
-        """Record the table that begins with the last two rows, if one does. `row_number`: that of the last row."""
+        """Record the table that begins with the last two rows, if one does.
+
+        `row_number`: the number of the last row.
+        """
         previous_header = next(reversed(self.later_tables), 0)
         rows = list(self.tail)[previous_header - row_number :]
         if table := layout.find_later_table(rows):

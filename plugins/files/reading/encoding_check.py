@@ -44,7 +44,10 @@ class EncodingCheck:
             self.check_around(0)
 
     def check_around(self, position: int) -> None:
-        """Raise Permanent if the file has another encoding. `position`: that of the reader, at a faulty line."""
+        """Raise Permanent if the file has another encoding.
+
+        `position`: the position of the reader, at a faulty line.
+        """
         offset = position if self._input_file.is_plain else 0  # other files can be read only from their start
         if offset < self._checked_until:
             return

@@ -29,7 +29,7 @@ class UnreadSegments(NamedTuple):
     `new`: what no run has read. `replaced`: files that may repeat old records. `seen_files`: for the next run.
     `cut_lines`: the beginnings of the lines that were read before they were complete.
     `entry_ids`: for each file that begins with what a run has read, the id that it had then.
-    `unverified_files`: those among them that may have been edited; see `ReadRecorder.unverified`.
+    `unverified_files`: the files among them that may have been edited; see `ReadRecorder.unverified`.
     """
 
     new: list[Segment]

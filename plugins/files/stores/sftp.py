@@ -148,7 +148,7 @@ class _SftpSession(SshSession):
 class SftpServer:
     """A connection. `base`: the URL of the folder to which paths are relative. `path`: what follows it in the URL.
 
-    `connection_url`: that of the task's connection, if any. No symbolic link may lead out of its folder.
+    `connection_url`: the URL of the task's connection, if any. No symbolic link may lead out of its folder.
     Methods block. They raise FileNotFoundError, and CollectError for all else.
     """
 

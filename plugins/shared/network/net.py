@@ -164,7 +164,7 @@ class NetworkRules:
     without it. `ca_file`: certificates to trust besides those of the system. `max_download`: see
     `PluginContext`. `arguments`: recreates these rules in another process. `route`: set in the rules of a connection.
     `task_proxy`: set in the rules of a source with the option `proxy`. `connection_grants`: see `NetworkConfig`.
-    `policy`: that of the process. It is a dict if `arguments` was sent from another one.
+    `policy`: the policy of the process. It is a dict if `arguments` was sent from another one.
     """
 
     route = DIRECT

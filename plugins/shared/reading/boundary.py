@@ -161,9 +161,10 @@ class KeyList(msgspec.Struct):
 
 
 class BoundaryRows:
-    """The rows at the cursor, at the upper bound, and without a usable value. `last_state`: that of the previous run.
+    """The rows at the cursor, at the upper bound, and without a usable value.
 
-    Overlaps may share rows, so one scan must find both. Otherwise a row could be noted without being collected.
+    `last_state`: the state of the previous run. Overlaps may share rows, so one scan must find both. Otherwise a row
+    could be noted without being collected.
 
     Args:
         since: The cursor.
@@ -317,7 +318,7 @@ def find_future_limit(now: float) -> str:
 
 
 def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -> BoundaryPlan:
-    """Decide which rows a run collects by key. `last_state`: that of the previous run."""
+    """Decide which rows a run collects by key. `last_state`: the state of the previous run."""
     rows.narrow_overlap()
     bound = rows.bound_group.value
     low = rows.bound_group.low
@@ -382,7 +383,7 @@ def _plan_rows_at_cursor(
 ) -> tuple[list[KeyGroup], int, bool]:
     """Find the rows that have appeared at the cursor, or in the last overlap, since the previous run.
 
-    Returns the `groups`, `unidentified` and `overflowed` of `BoundaryPlan` for them. `state`: that of this run.
+    Returns the `groups`, `unidentified` and `overflowed` of `BoundaryPlan` for them. `state`: the state of this run.
     """
     cursor = ordering.to_sort_key(rows.cursor_group.value)
     previous = ordering.to_sort_key(last_state.value)

@@ -82,7 +82,7 @@ def decode_marks(text: str) -> list[RowMark]:
 
 
 def mark_newest_rows(context: SinkContext, batches: Iterable[Batch], known: Sequence[RowMark] = ()) -> list[RowMark]:
-    """Return the candidates of a shard after these batches, the newest first. `known`: those before them."""
+    """Return the candidates of a shard after these batches, the newest first. `known`: the candidates before them."""
     marks = list(known)
     for batch in batches:
         if context.cursor_field and batch.records and not batch.removes:

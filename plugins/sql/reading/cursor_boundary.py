@@ -37,7 +37,7 @@ async def find_max_value(
 ) -> HighestValue:
     """Find the highest usable value of the cursor field. Times from `max_time` on are not usable.
 
-    `clock`: that of the node. It stands in for the source's clock unless a server compares the values.
+    `clock`: the clock of the node. It stands in for the source's clock unless a server compares the values.
     """
     since = request.since
     assert since is not None

@@ -127,7 +127,7 @@ async def plan_incremental_shards(
 ) -> tuple[list[ShardPlan], BoundaryPlan]:
     """Return the shards of an incremental run. Their keys hold only flags.
 
-    `last_state`: that of the previous run. `late_start`: where the search for late rows says to begin, or None.
+    `last_state`: the state of the previous run. `late_start`: where the search for late rows says to begin, or None.
     """
     since = request.since
     assert since is not None

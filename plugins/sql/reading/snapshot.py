@@ -284,7 +284,10 @@ async def read_snapshot_batches(
 async def attach_snapshot(
     plugin: PluginContext, reader: BatchReader, snapshot: ShardSnapshot, holder: Holder | None
 ) -> BatchReader:
-    """Return a reader whose pages come from the snapshot. `holder`: that of this process, if it has one."""
+    """Return a reader whose pages come from the snapshot.
+
+    `holder`: the snapshot holder of this process, if it has one.
+    """
     if not reader.db.exports_snapshots:
         if holder is None:
             raise SnapshotLost(INTERRUPTED)

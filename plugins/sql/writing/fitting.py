@@ -140,7 +140,7 @@ class FittedBatch(msgspec.Struct):
     changed: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
 
     def list_fields(self, schema: Schema) -> list[str]:
-        """List the fields that have values. `schema`: that of the batch."""
+        """List the fields that have values. `schema`: the schema of the batch."""
         if self.passes_through:
             return list(schema.index_fields())
         return list(self.values) if self.table is None else self.table.column_names

@@ -1030,7 +1030,7 @@ def _add_compact_states(stored: StoredStates, load: _SharedLoad) -> None:
 
 
 def _add_state(stored: StoredStates, load: _Load, fingerprint: str, rows: int) -> None:
-    """Add the state of a published run. `rows`: those that its table has afterwards."""
+    """Add the state of a published run. `rows`: the rows that its table has afterwards."""
     [commit] = load.commits
     run = commit.run
     name = load.name

@@ -53,7 +53,7 @@ class _ValuesChanged(Permanent):
 
 @dataclasses.dataclass(eq=False)
 class RelatedTables:
-    """Tables of one task in one database. `context`: that of the sink."""
+    """Tables of one task in one database. `context`: the context of the sink."""
 
     db: Database
     context: PluginContext

@@ -78,12 +78,12 @@ class AlterRounds:
 
 
 class SchemaManager:
-    """The tables of one schema, or of all if their names are qualified. `context`: that of the sink.
+    """The tables of one schema, or of all if their names are qualified. `context`: the context of the sink.
 
     Without `may_alter`, it raises Permanent (code "column") instead of creating or changing a table. `own_rows`
     selects the rows that the sink may count and delete: the rows of its `scope`, the user's rows once it has described
     a table of an extension, or all rows. `declarations`: a cache for `resolve_field` that several instances share.
-    `zones`: those in which times are converted; see `adopt_zones`.
+    `zones`: the zones in which times are converted; see `adopt_zones`.
     """
 
     def __init__(

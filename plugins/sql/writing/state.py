@@ -373,7 +373,10 @@ class StateTables:
             require_current_run((context.generation, context.run), (generation, run))
 
     async def read_last_published_run(self, generation: int = 0) -> tuple[int, str] | None:
-        """Return generation and name of the run that was published last. `generation`: that of the next one."""
+        """Return generation and name of the run that was published last.
+
+        `generation`: the generation of the next one.
+        """
         rows = await self.select_rows(TARGETS, "published_generation, published", self._db.for_update)
         return (rows[0][0], rows[0][1]) if rows and rows[0][1] is not None else await self.find_predecessor(generation)
 

@@ -88,8 +88,8 @@ class StoredState:
     """A settled sink table.
 
     `staging`: the staging tables that its runs have named. `min_rows`: see `COUNTS`. `has_other_writer`: another task
-    fills the table too. `marks`: the marks of its last publish; see `newest_rows`. `first_receipt`: that of its table,
-    or "" if there is none yet; see `short_receipts`.
+    fills the table too. `marks`: the marks of its last publish; see `newest_rows`. `first_receipt`: the first receipt
+    of its table, or "" if there is none yet; see `short_receipts`.
     """
 
     history: SinkHistory = dataclasses.field(default_factory=SinkHistory)

@@ -58,7 +58,7 @@ from node.commands.terminal.spec_files import Specs, assign_tenant, get_tenant, 
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):
-    """What applying one task would do. `lost_sites`: those that run it now, but do not match its new `sites`.
+    """What applying one task would do. `lost_sites`: the sites that run it now, but do not match its new `sites`.
 
     `cancelled`: its file says that it runs by itself, but a cancel has ended that. Applying the file does not undo it.
     """

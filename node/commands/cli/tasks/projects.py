@@ -49,7 +49,10 @@ def list_obsolete_tasks(tasks: Specs, project: str, stored: list[Task]) -> list[
 
 
 def explain_waiting_tasks(old: Task, tasks: Specs, kept: list[Task]) -> str:
-    """Name the tasks that would wait forever once `old` is deleted; "" if there are none. `kept`: those not pruned."""
+    """Name the tasks that would wait forever once `old` is deleted; "" if there are none.
+
+    `kept`: the tasks not pruned.
+    """
     remaining: dict[str, dict[str, Any]] = {task.name or "": task.spec for task in kept if task.tenant == old.tenant}
     remaining |= {spec["name"]: spec for _, spec in tasks if get_tenant(spec) == old.tenant}
 

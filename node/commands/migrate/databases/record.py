@@ -77,7 +77,7 @@ class MigrationReport(msgspec.Struct, kw_only=True):
 class SuspendedRule(msgspec.Struct, frozen=True, kw_only=True):
     """A foreign key, trigger or rule of the sink, with the statements that take it away and bring it back.
 
-    `validate`: checks the rows after `restore`. `sql_mode`: that of a MySQL trigger. `index`: the index on the
+    `validate`: checks the rows after `restore`. `sql_mode`: the SQL mode of a MySQL trigger. `index`: the index on the
     columns of a MySQL foreign key.
     """
 

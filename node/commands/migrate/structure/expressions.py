@@ -36,7 +36,7 @@ _PORTABLE_PATTERN = re.compile(r"(?:(?!\(\?|[*+?}]\+|\[\[:[<>])[^\\]|\\[^\w<>]|\
 
 
 class Term(NamedTuple):
-    """An expression for PostgreSQL. `kind`: that of its type, but "integer" and "float" for all sizes.
+    """An expression for PostgreSQL. `kind`: the kind of its type, but "integer" and "float" for all sizes.
 
     `literal`: its text, if it is a constant. `fold`: a format that makes texts equal which the source takes for equal.
     `is_clock`: it is the present time.

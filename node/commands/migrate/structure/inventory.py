@@ -17,7 +17,7 @@ from plugins.sql.database import STATE_MARKER, STATE_SCHEMA, Database, TableSche
 
 @dataclasses.dataclass
 class Inventory:
-    """The tables of a source. `tables`: those to load. `left_out`: those that the user has excluded.
+    """The tables of a source. `tables`: the tables to load. `left_out`: the tables that the user has excluded.
 
     `rows`: estimates. `log_gaps`: see `TablePair`. `definitions`: what MySQL's SHOW CREATE TABLE gives.
     """

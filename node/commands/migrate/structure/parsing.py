@@ -75,7 +75,7 @@ class ParsedIndex:
 class ParsedForeignKey:
     """The definition of a foreign key.
 
-    `referenced`: empty for the primary key. `database`: that of the parent, if it is another one.
+    `referenced`: empty for the primary key. `database`: the database of the parent, if it is another one.
     """
 
     name: str

@@ -84,7 +84,7 @@ def advise_correction(table: str) -> str:
 class Conversion(msgspec.Struct, frozen=True, kw_only=True):
     """How the values of the source's `column` get the type `target`; see `conversions`.
 
-    `unit`: that of the numbers which stand for times; "" if the plan has seen none. `time_digits`: the fractional
+    `unit`: the unit of the numbers which stand for times; "" if the plan has seen none. `time_digits`: the fractional
     digits that the sink keeps; -1 for a date. `padded_length`: the source pads bytes to this length with zeros.
     `zone`: times gain or lose their zone in it. UTC is left unset, since any new option starts an unfinished copy over.
     """

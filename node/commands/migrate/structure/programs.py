@@ -26,7 +26,7 @@ _HIDDEN_WITHOUT = {
 class Program(NamedTuple):
     """A view, a trigger, a routine or an event.
 
-    `sql`: its CREATE statement without a definer; "" if the user may not read it. `table`: that of a trigger.
+    `sql`: its CREATE statement without a definer; "" if the user may not read it. `table`: the table of a trigger.
     `settings`: the session variables with which MySQL has created it.
     """
 

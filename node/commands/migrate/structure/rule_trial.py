@@ -49,7 +49,7 @@ class RuleTrial:
     ) -> None:
         """Choose the sink's rules that the source's rows may break.
 
-        `table`: that of the source. `unchanged`: its columns in which different values stay different.
+        `table`: the table of the source. `unchanged`: its columns in which different values stay different.
         """
         enforced = [(rule.columns, rule.definition) for rule in source_rules]
         keys = [table.key, *(index.columns for index in table.indexes if index.unique)]

@@ -34,7 +34,10 @@ The table is empty for the sequence of an extension.
 
 
 async def plan_sink_sequences(sink: Database, plan: StructurePlan, sequences: Mapping[str, str]) -> None:
-    """Pair each sequence with its owner, or report it. `sequences`: those that the source lacks -> quoted names."""
+    """Pair each sequence with its owner, or report it.
+
+    `sequences`: the sequences that the source lacks -> quoted names.
+    """
     loaded = {pair.sink for pair in plan.tables}
     paired = {pair.sink_sequence for pair in plan.sequences}
     remaining = {name for name, quoted in sequences.items() if not any(other.endswith(quoted) for other in paired)}

@@ -56,8 +56,8 @@ _MAIN_KEYS = frozenset(
 class TaskCopy(msgspec.Struct, kw_only=True):
     """A task with `sites`. `spec`: in its canonical form. `history`: the commands for its sites, oldest first.
 
-    `roots`, `origin`: see `TaskRequirements`. `earlier_specs`: those that edits have replaced, each with the time of
-    the edit in milliseconds since the epoch.
+    `roots`, `origin`: see `TaskRequirements`. `earlier_specs`: the specs that edits have replaced, each with the time
+    of the edit in milliseconds since the epoch.
     """
 
     revision: int

@@ -108,7 +108,7 @@ class Log(msgspec.Struct, kw_only=True):
     about to start over. `is_adopting`: until one is published, each new run takes over from `run`.
     `refreshes`: the full refreshes that the user had asked for when this generation began.
     `is_reload_due`, `is_reload`: the next generation of the site's task, or the current one, is a reload.
-    `seen_reloads`: those that the user had asked for. `gap_generation`: see `ReportLogGap`.
+    `seen_reloads`: the reloads that the user had asked for. `gap_generation`: see `ReportLogGap`.
     `mask_keys`: the mask keys of the rows that the sink has once the log is delivered. `staged_keys`: the mask keys of
     `run`, if it replaces these rows when it is published.
 

@@ -56,7 +56,7 @@ def infer_publication(log: Log, first: Entry, mismatch: Mismatch) -> Published |
 
 
 def judge_mismatch(log: Log, mismatch: Mismatch, state: ResumeState | None, *, replayable: bool) -> Verdict:
-    """Decide what the site does about a mismatch. `state`: that of the sink's head, if the site can read it."""
+    """Decide what the site does about a mismatch. `state`: the state of the sink's head, if the site can read it."""
     head = mismatch.head
     run = log.run
     is_newest = (mismatch.generation, mismatch.run) <= (log.generation + log.offsets[0], log.last_run + log.offsets[1])

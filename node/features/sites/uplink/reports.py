@@ -152,7 +152,7 @@ def _format_command(command: str, task: Task) -> str:
 
 
 def describe_task(main_id: str, task: Task, error: ErrorEntry | None) -> TaskReport:
-    """Build the report of a task. `error`: that of its current run, or else of the last one."""
+    """Build the report of a task. `error`: the error of its current run, or else of the last one."""
     report = TaskReport(
         task=main_id,
         state=task.state,

@@ -224,7 +224,7 @@ class TaskBatchReads:
         return answers, self._host.health.is_authoritative and is_enough
 
     async def _wait_at_nodes(self, key: TaskBatchKey, nodes: list[NodeId], deadline: float) -> None:
-        """Return when the batch should be read again. `nodes`: those on which it is open."""
+        """Return when the batch should be read again. `nodes`: the nodes on which it is open."""
         seconds = min(REREAD_INTERVAL, deadline - time.monotonic())
         call = WaitForTaskBatchEnd(key, seconds)
         waits = (self._host.rpc.call_node(node, call, timeout=seconds + 1) for node in nodes)

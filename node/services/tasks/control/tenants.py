@@ -25,7 +25,7 @@ class TenantTasks(msgspec.Struct, kw_only=True):
     """The unfinished tasks of a tenant in the slots of one steward.
 
     `following`: how many run or wait as their tenant does. `paused`: how many have a pause of their own.
-    `holding_slots`: those whose source may have a replication slot.
+    `holding_slots`: the tasks whose source may have a replication slot.
     """
 
     following: int = 0

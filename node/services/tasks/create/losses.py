@@ -196,7 +196,7 @@ class TaskLosses:
     def list_losses(
         self, commands: Sequence[Command], sites: Sequence[Site] = (), *, is_reload: bool = False
     ) -> list[Loss]:
-        """List what the commands would destroy. `sites`: those that run the task now. `is_reload`: by --reload."""
+        """List what the commands would destroy. `sites`: the sites that run the task now. `is_reload`: by --reload."""
         if any(isinstance(command, Delete) for command in commands):
             return [*self.list_letter_losses(None), *list_backlog_losses(sites, {str(self._reader.id)})]
         if replays := [command for command in commands if isinstance(command, ReplayLetters)]:

@@ -229,7 +229,7 @@ class TaskSubmits:
         return (await self.submit_tasks(specs, key=call.key, durability=None, message_id=call.message_id)).ids
 
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
-        """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
+        """Build a checker for what this node and the mesh have now. `own_tenant`: the tenant of the sender's token."""
         host = self._host
         return SpecChecker(
             host.registry,
@@ -814,7 +814,7 @@ def _build_predecessor_error(submission: Submission) -> Refused:
 
 
 def build_deleted_task_error(name: str = "") -> Refused:
-    """Refuse a repeated submit whose task was deleted in the meantime. `name`: that of the task, if it has one.
+    """Refuse a repeated submit whose task was deleted in the meantime. `name`: the name of the task, if it has one.
 
     The task is not created again, because the request may be a delayed copy of the first one.
     """

@@ -43,7 +43,7 @@ class Destination(NamedTuple):
 class ExplainRefusal(Call[str], name="address-refusal"):
     """Any node -> any node: why would you refuse this host? "" if you would not, or cannot tell.
 
-    `tenant`: that of an isolated task; "" for any other.
+    `tenant`: the tenant of an isolated task; "" for any other.
     """
 
     host: str
