@@ -20,12 +20,13 @@ all rules above hold for it too. In the same way, these jobs share their final r
 """
 
 import math
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
+from cachetools import FIFOCache
 
 from gossip.identity import NodeId
 from gossip.member import PeerRotation
@@ -148,7 +149,7 @@ class Executor:
 
         self._steward_of = steward_of
         self._failures_by_minute: Counter[int] = Counter()
-        self._batch_reported_at: OrderedDict[tuple[str, str], float] = OrderedDict()
+        self._batch_reported_at = FIFOCache[tuple[str, str], float](MAX_RECENT_BATCHES)
         """When a job of each task batch has last reported here, oldest first. It is only shown, and decides nothing."""
         self._leases: dict[JobKey, _JobLease] = {}
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
@@ -196,11 +197,7 @@ class Executor:
     def _record_batch(self, job: Job, now: float) -> None:
         if job.batch is None:
             return
-        key = job.tenant, job.batch.name
-        self._batch_reported_at[key] = now
-        self._batch_reported_at.move_to_end(key)
-        if len(self._batch_reported_at) > MAX_RECENT_BATCHES:
-            self._batch_reported_at.popitem(last=False)
+        self._batch_reported_at[job.tenant, job.batch.name] = now
 
     def _list_jobs(self) -> list[Job]:
         """List the jobs that have not ended. The first job of a bundle stands for the whole bundle."""
