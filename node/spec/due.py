@@ -3,6 +3,9 @@
 A task is stored with its placeholders, so another date is the same task. A job fills them in before anything else, so
 the values of a list of targets are never searched for them.
 
+An offset that equals the interval of the schedule leads to the neighbouring time of that schedule. So the window from
+`{due-6h}` to `{due}` begins where the previous one has ended, also when the clocks change.
+
 Unlike the value of a target, a formatted time comes from the author of the task, and cannot hold a quote, a backslash
 or a brace. So it may have the slashes of `%Y/%m/%d` in a path, and becomes a plain literal in SQL.
 """
@@ -19,8 +22,16 @@ import msgspec
 
 from collect_node._plugin.tree import is_pattern
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.intervals import (
+    DAY_SECONDS,
+    Interval,
+    find_interval,
+    find_nominal_time,
+    find_previous_instant,
+    is_scheduled_time,
+)
 from node.spec.model import DEFAULT_ROOT, split_path
-from node.spec.schedule import load_timezone
+from node.spec.schedule import INTERVAL_PREFIX, find_next_instant, load_timezone
 from plugins.catalog.traits import get_traits
 from plugins.shared.options.decoding import list_routed_hosts
 from plugins.shared.options.texts import ValuePath, walk_texts
@@ -37,6 +48,8 @@ SAMPLE_DUE_MS = 981_173_106_000
 
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
 _DAYS = {"d": 1, "w": 7}
+_CLOCK_DIRECTIVES = frozenset("fHIMpRSTzZ")
+"""The letters of the directives that show more than the date."""
 _SERVER = re.compile(r"[\w+.-]+://[^/?#]*")
 
 
@@ -63,6 +76,23 @@ class DatedText(NamedTuple):
         """Whether it is in the source or in a filter, so that a run reads only a part of the data."""
         section, *rest = self.path[2:] if self.path[0] == "streams" else self.path
         return section == "source" or (section == "transform" and rest[1] == "where")
+
+
+class _Offset(NamedTuple):
+    """One offset of a placeholder, such as `-6h`."""
+
+    amount: int
+    unit: str
+
+    @property
+    def length(self) -> Interval:
+        """The nominal length, without the direction."""
+        count = abs(self.amount)
+        if self.unit in _SECONDS:
+            return Interval(seconds=count * _SECONDS[self.unit])
+        if self.unit in _DAYS:
+            return Interval(seconds=count * _DAYS[self.unit] * DAY_SECONDS)
+        return Interval(months=count * 12 if self.unit.startswith("year") else count)
 
 
 class DueError(ValueError):
@@ -144,22 +174,54 @@ def _find_source_place(source: Any, option: list[str | int]) -> Place | None:
 # ---- filling them in
 
 
-def format_due(placeholder: str, due_ms: int, timezone: str) -> str | int:
-    """Return the value of one placeholder, such as `{due-1d:%F}`. The formats `epoch` and `epoch_ms` give a number."""
+def format_due(placeholder: str, due_ms: int, timezone: str, schedule: str = "") -> str | int:
+    """Return the value of one placeholder, such as `{due-1d:%F}`. The formats `epoch` and `epoch_ms` give a number.
+
+    `schedule` is the cron expression or the interval of the task, if it has one.
+    """
     match = DUE_PLACEHOLDER.fullmatch(placeholder)
     assert match is not None
-    offsets, form = match.groups()
-
-    zone = load_timezone(timezone)
-    moment = dt.datetime.fromtimestamp(due_ms / 1000, dt.UTC)
-    for count, unit in _OFFSET.findall(offsets):
-        moment = _shift_time(moment, int(count), unit, zone)
+    offsets = [_Offset(int(count), unit) for count, unit in _OFFSET.findall(match[1])]
+    form = match[2]
+    due = dt.datetime.fromtimestamp(due_ms / 1000, dt.UTC)
 
     if form in ("epoch", "epoch_ms"):
-        milliseconds = round(moment.timestamp() * 1000)
+        milliseconds = round(_apply_offsets(due, offsets, timezone, schedule).timestamp() * 1000)
         return milliseconds // 1000 if form == "epoch" else milliseconds
-    is_utc = "Z" in re.sub(_DIRECTIVE, "", form)
-    return moment.astimezone(dt.UTC if is_utc else zone).strftime(form)
+    if "Z" in re.sub(_DIRECTIVE, "", form):
+        return _apply_offsets(due, offsets, timezone, schedule).strftime(form)
+    if _counts_days(form, offsets, schedule) and is_scheduled_time(schedule, timezone, due):
+        nominal = find_nominal_time(schedule, timezone, due)
+        cron = "" if schedule.startswith(INTERVAL_PREFIX) else schedule
+        return _apply_offsets(nominal, offsets, "UTC", cron).strftime(form)
+    return _apply_offsets(due, offsets, timezone, schedule).astimezone(load_timezone(timezone)).strftime(form)
+
+
+def _counts_days(form: str, offsets: list[_Offset], schedule: str) -> bool:
+    """Check whether a placeholder names a date, on a schedule that gives each run a date of its own."""
+    interval = find_interval(schedule) if schedule else None
+    if interval is None or not interval.is_whole_days:
+        return False
+    has_time_of_day = any(directive[-1] in _CLOCK_DIRECTIVES for directive in re.findall(_DIRECTIVE, form))
+    return not has_time_of_day and all(offset.unit not in _SECONDS or offset.length == interval for offset in offsets)
+
+
+def _apply_offsets(moment: dt.datetime, offsets: list[_Offset], timezone: str, schedule: str) -> dt.datetime:
+    """Move a time in UTC by each offset in turn."""
+    for offset in offsets:
+        is_interval = bool(schedule) and offset.length == find_interval(schedule)
+        if not (is_interval and is_scheduled_time(schedule, timezone, moment)):
+            moment = _shift_time(moment, offset.amount, offset.unit, load_timezone(timezone))
+        elif offset.amount < 0:
+            moment = find_previous_instant(schedule, timezone, moment)
+        else:
+            moment = find_next_instant(schedule, timezone, moment)
+    return moment
+
+
+def get_periodic_schedule(spec: TaskSpec) -> str:
+    """Return the cron expression or the interval of a task; "" if it has neither."""
+    return spec.schedule if spec.schedule and spec.is_periodic else ""
 
 
 def format_due_time(due_ms: int, timezone: str) -> str:
@@ -183,14 +245,20 @@ def _shift_time(moment: dt.datetime, count: int, unit: str, zone: dt.tzinfo) -> 
     return local.replace(year=year, month=month_index + 1, day=min(local.day, last_day)).astimezone(dt.UTC)
 
 
-def fill_due(spec: TaskSpec, due_ms: int) -> TaskSpec:
-    """Return the task for the run that was due at this Unix time in milliseconds. Raises DueError."""
+def fill_due(spec: TaskSpec, due_ms: int, schedule: str = "") -> TaskSpec:
+    """Return the task for the run that was due at this Unix time in milliseconds. Raises DueError.
+
+    `schedule` takes the place of the task's own, for a copy, whose task has none.
+    """
+    schedule = schedule or get_periodic_schedule(spec)
     task = msgspec.to_builtins(spec)
     for dated in list_dated_texts(task):
         if dated.place is None:
             continue
         try:
-            set_option(task, dated.path, _fill_text(task, dated, due_ms, spec.timezone))
+            placeholders = (match[0] for match in DUE_PLACEHOLDER.finditer(dated.text))
+            values = {text: format_due(text, due_ms, spec.timezone, schedule) for text in placeholders}
+            set_option(task, dated.path, _fill_text(task, dated, values))
         except (ValueError, OverflowError) as error:
             raise DueError(dated.path, str(error)) from None
     return msgspec.convert(task, TaskSpec)
@@ -215,10 +283,9 @@ def set_option(task: Any, path: ValuePath, value: Any) -> None:
     get_option(task, path[:-1])[path[-1]] = value
 
 
-def _fill_text(task: Mapping[str, Any], dated: DatedText, due_ms: int, timezone: str) -> str | int:
+def _fill_text(task: Mapping[str, Any], dated: DatedText, values: Mapping[str, str | int]) -> str | int:
     """Return one text with its values. Raises ValueError if a value would become more than a value there."""
     template = dated.text
-    values = {match[0]: format_due(match[0], due_ms, timezone) for match in DUE_PLACEHOLDER.finditer(template)}
     is_download = dated.place is Place.PATH and template.lower().startswith(("http://", "https://"))
 
     if dated.place is Place.SQL:
