@@ -391,9 +391,25 @@ class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     ] = None
 
 
+class TaskDefaults(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The defaults that the node has chosen when the task was created or last applied. A file cannot set them."""
+
+    overlap: Annotated[Literal["queue"] | None, about("A run that is due during another waits.", "queue")] = None
+    catch_up: Annotated[
+        Literal["all"] | None, about("All missed periods are made up, except those of a pause.", "all")
+    ] = None
+    on_partition: Annotated[
+        Literal["pause"] | None, about("In a region of three or more nodes, only the majority runs the task.", "pause")
+    ] = None
+
+
+PLAIN_DEFAULTS = {"overlap": "skip", "catch_up": "last", "on_partition": "continue"}
+"""The value of each of these keys, if neither the task nor its `TaskDefaults` have one."""
+
+
 class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A task. It is stored and returned in its canonical form: durations in seconds, rates per second, sinks as a
-    list, and no key that has its default value.
+    list, and no key that has its default value. `overlap`, `catch_up` and `on_partition` stay if they are stated.
     """
 
     source: Annotated[
@@ -451,20 +467,33 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         about("Tasks with the same schedule start at different times, delayed by up to this long.", "10m"),
     ] = None
     overlap: Annotated[
-        Literal["skip", "queue"],
+        Literal["skip", "queue"] | None,
         about(
-            "A run that is due while another is running: `skip` leaves it out, `queue` starts it afterwards.",
+            "A run that is due while another is running: `skip` leaves it out, `queue` starts it afterwards. "
+            "Default: `queue` for a task that loads days with `{due}`, otherwise `skip`.",
             "queue",
         ),
-    ] = "skip"
+    ] = None
     catch_up: Annotated[
-        Literal["none", "last", "all"],
-        about("Which missed runs to make up for after a pause or an outage. `all`: at most 1000.", "none"),
-    ] = "last"
+        Literal["none", "last", "all"] | None,
+        about(
+            "Which missed runs to make up for after a pause or an outage. `all`: at most 1000. Default: `last`, but a "
+            "task that loads days with `{due}` makes up all runs of an outage and none of a pause.",
+            "none",
+        ),
+    ] = None
     on_partition: Annotated[
-        Literal["continue", "pause"],
-        about("In a network partition, `continue` runs on both sides, `pause` only on the majority side.", "pause"),
-    ] = "continue"
+        Literal["continue", "pause"] | None,
+        about(
+            "In a network partition, `continue` runs on both sides, `pause` only on the majority side. Default: "
+            "`continue`, but an incremental task into a sink that is at least once pauses in a region of three nodes.",
+            "pause",
+        ),
+    ] = None
+    defaults: Annotated[
+        TaskDefaults,
+        about("Set by the node: the defaults of `overlap`, `catch_up` and `on_partition` that depend on the task."),
+    ] = TaskDefaults()
     incremental: IncrementalSpec | None = None
     range: RangeSpec | None = None
     limit: Annotated[
@@ -541,6 +570,16 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     def is_deferred(self) -> bool:
         """Whether it is a one-off task whose run has to wait for its start time, or for a batch."""
         return is_instant(self.schedule) or self.after_batch is not None
+
+    @property
+    def makes_up_periods(self) -> bool:
+        """Whether the task has the default of `catch_up` for tasks that load days."""
+        return self.catch_up is None and self.defaults.catch_up is not None
+
+    @property
+    def prefers_majority(self) -> bool:
+        """Whether the task has the default of `on_partition` for tasks that both sides would deliver twice."""
+        return self.on_partition is None and self.defaults.on_partition is not None
 
     @property
     def has_one_result(self) -> bool:

@@ -153,6 +153,7 @@ class Core:
 
         self.scheduler.reads_offsets = reads_offsets
         self.scheduler.writes_log = writes_log
+        self.scheduler.count_voters = self.count_voters
         self.steward = Steward(
             self.scheduler,
             sharded=sharded,

@@ -950,6 +950,17 @@ def explain_waiting_task(core: Core, task: LiveTask) -> str | None:
     return _explain_missing_lease(core, task.id.slot) if task.needs_quorum else None
 
 
+def lacks_majority(core: Core, task: LiveTask) -> bool:
+    """Check whether a run of the task waits for the lease of its slot, and half of the voters or more do not answer."""
+    if not task.needs_quorum or not (task.run or task.find_next_request()):
+        return False
+    slot_leases = core.leases.slot_leases
+    last = slot_leases.get_last_result(task.id.slot)
+    if last is None or slot_leases.get_time_left(task.id.slot, core.leases.now) > 0:
+        return False
+    return last.ready and not last.won and 2 * len(last.silent) >= core.count_voters(task.id.region)
+
+
 def _explain_unreachable_region(task: LiveTask) -> str:
     home = task.id.region
     if task.effective.spec.placement.region == home:

@@ -13,6 +13,8 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     fields       checks that the transforms leave the fields that a sink needs
     due          fills in `{due}`, the time at which a run was due
     due_rules    checks a task with `{due}`, and the dates of `--due`
+    days         recognises a task that loads days, and the runs that load the same day
+    defaults     chooses the defaults of `overlap`, `catch_up` and `on_partition` for a task
     placeholders refuses placeholders that nothing fills in
     leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source, and a copy that gets another source
@@ -44,6 +46,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     diff_tasks   defines the hidden task that compares a source with its sinks
     endpoints    describes in a few words where a task reads and writes
     schedule     computes the next run of a schedule
+    intervals    finds the constant interval of a schedule, by which windows of `{due}` meet
     units        parses durations, sizes and rates
     toml         reads a task in TOML
     credentials  finds credentials that a task holds as plain text

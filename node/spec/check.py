@@ -39,12 +39,14 @@ from collect_node.schema.spec import (
     PluginTable,
     StepSpec,
     StreamSpec,
+    TaskDefaults,
     TaskSpec,
 )
 from collect_node.schema.tasks import ProblemItem
 from node.base.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
 from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
+from node.spec.defaults import choose_defaults
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
 from node.spec.due import Place
 from node.spec.effective import contains_placeholder, deletes_rows
@@ -338,6 +340,7 @@ class SpecChecker:
         the user gave the sink as a table, not as a list.
         """
         self._assign_tenant(spec, problems)
+        spec.defaults = TaskDefaults()  # a task that was read from a mesh brings those of its earlier definition
         check_rules(spec, lambda: self.plugins.context, problems)
         self._check_url_credentials(spec, problems)
 
@@ -347,6 +350,10 @@ class SpecChecker:
         else:
             self._check_sections(spec, data, problems, single=single)
         problems.raise_if_invalid()
+
+        defaults = choose_defaults(spec, self.plugins.registry)
+        if defaults != spec.defaults and not self.plugins.context.runs_here:
+            spec.defaults = defaults
         return CheckedSpec(
             _encode_spec_within_limit(spec, problems), spec.tenant, spec.name, spec, tuple(problems.hints)
         )

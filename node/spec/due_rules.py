@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from collect_node.schema.spec import TaskSpec
+from node.spec.days import keeps_other_days
 from node.spec.due import (
     DUE_PLACEHOLDER,
     SAMPLE_DUE_MS,
@@ -21,6 +22,7 @@ from node.spec.due import (
     find_place,
     format_due_time,
     get_option,
+    get_periodic_schedule,
     iter_task_texts,
     list_dated_texts,
     set_option,
@@ -205,23 +207,6 @@ def explain_undatable(spec: TaskSpec, registry: Registry) -> str:
     return ""
 
 
-def keeps_other_days(spec: TaskSpec, registry: Registry) -> bool:
-    """Check whether a run leaves the rows of earlier runs in all sinks, except those that it brings again."""
-    if any(rule.mode == "replace" for rule in spec.streams.values()):
-        return False
-    for table in spec.sink:
-        traits = registry.find_sink_traits(table)
-        cannot_replace = traits is not None and "replace" not in traits.modes
-        if not (table.get("mode") in ("append", "upsert") or spec.mode != "full" or cannot_replace):
-            return False
-    return True
-
-
-def repeats_rows(spec: TaskSpec) -> bool:
-    """Check whether a sink gets the rows of a day twice if that day runs again. The task must keep its other days."""
-    return any(table.get("mode") != "upsert" and not table.get("replace_by") for table in spec.sink)
-
-
 def list_due_times(text: str, spec: TaskSpec) -> list[int]:
     """Return the Unix times in milliseconds that a date, a time or a period `FIRST..LAST` stands for, oldest first.
 
@@ -251,7 +236,7 @@ def list_due_times(text: str, spec: TaskSpec) -> list[int]:
 
 def find_next_due(spec: TaskSpec, after_ms: int) -> int:
     """Return the next time of the task's schedule in Unix milliseconds, or the next midnight if it has none."""
-    schedule = spec.schedule if spec.schedule and spec.is_periodic else NICKNAMES["@daily"]
+    schedule = get_periodic_schedule(spec) or NICKNAMES["@daily"]
     after = dt.datetime.fromtimestamp(after_ms / 1000, dt.UTC)
     return round(find_next_instant(schedule, spec.timezone, after).timestamp() * 1000)
 

@@ -17,6 +17,7 @@ from collect_node.plugin import Plugin
 from collect_node.schema.spec import (
     NO_SINKS,
     NO_SOURCE,
+    PLAIN_DEFAULTS,
     Expectations,
     Limits,
     PlacementSpec,
@@ -34,6 +35,7 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 
 _RECURRING_KEY = re.compile(rb'"(?:schedule|after|sites)":')
 _ANYWHERE = PlacementSpec()
+_NO_DEFAULTS = TaskSpec().defaults
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
 
@@ -115,7 +117,7 @@ def can_queue_in_bulk(spec: TaskSpec) -> bool:
     """
     if spec.is_recurring or spec.after_batch is not None:
         return False
-    if spec.steps or spec.mode != "full" or spec.on_partition != "continue":
+    if spec.steps or spec.mode != "full" or spec.on_partition == "pause" or spec.prefers_majority:
         return False
     # Only a steward checks the other expectations.
     if spec.expect != Expectations(records=spec.expect.records, dismiss=spec.expect.dismiss):
@@ -245,6 +247,11 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
     fixed = msgspec.structs.replace(spec, priority=0, limits=Limits(), retry=Retry(), description="")
+    # Defaults, whether stated or chosen by the node, change nothing that a run in progress does.
+    fixed.defaults = _NO_DEFAULTS
+    for key, plain in PLAIN_DEFAULTS.items():
+        if getattr(fixed, key) == plain:
+            setattr(fixed, key, None)
     return msgspec.json.encode((generation, fixed), order="deterministic")
 
 

@@ -16,6 +16,7 @@ from collect_node._plugin.time_zones import ZONE_FORMS, load_zone
 from collect_node.plugin import Permanent
 from collect_node.schema.spec import (
     MANUAL,
+    PLAIN_DEFAULTS,
     DiffSpec,
     IncrementalSpec,
     PlacementSpec,
@@ -148,10 +149,15 @@ def _check_start_time(spec: TaskSpec, problems: SpecProblems) -> None:
 
     remedy = "remove it, or use cron or an interval as the schedule"
     for name in ("spread", "overlap", "catch_up"):
-        if getattr(spec, name) != _DEFAULTS[name]:
+        if _asks_for_effect(spec, name):
             problems.add(f"/{name}", "has no effect on a task that runs once", remedy=remedy)
     if spec.after or spec.sites is not None:
         problems.add("/after" if spec.after else "/sites", "cannot be combined with a single start time", remedy=remedy)
+
+
+def _asks_for_effect(spec: TaskSpec, name: str) -> bool:
+    """Check whether a key is stated with another value than the one that an ordinary task has by default."""
+    return getattr(spec, name) not in (_DEFAULTS[name], PLAIN_DEFAULTS.get(name))
 
 
 def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> None:
@@ -172,7 +178,7 @@ def _check_ignored_keys(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.schedule in (None, MANUAL) and not problems.has_error_at("/schedule"):
         names = ("overlap", "catch_up") if accepts_timezone else ("timezone", "overlap", "catch_up")
         for name in names:
-            if getattr(spec, name) != _DEFAULTS[name] and not problems.has_error_at(f"/{name}"):
+            if _asks_for_effect(spec, name) and not problems.has_error_at(f"/{name}"):
                 problems.add(f"/{name}", "has no effect without a schedule", remedy=f"add a schedule, or remove {name}")
 
     is_interval = (spec.schedule or "").startswith(INTERVAL_PREFIX)

@@ -157,6 +157,17 @@ def test_a_dead_regions_task_waits_for_it_and_ends_at_home(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+def test_a_task_that_pauses_only_by_default_is_taken_over(seed: int) -> None:
+    planet = MultiRegionWorld(seed, each=3)
+    with watch_partitions(planet.world) as watch:
+        tasks = planet.submit_tasks("eu", records=300, more={"defaults": PAUSE})
+        planet.run(5.0)
+        planet.kill_region("eu")
+        planet.wait_until(120.0, make_ended_check(planet, tasks, planet.nodes_in("us") + planet.nodes_in("ap")))
+    assert watch.ran_in(tasks) == {"eu"}, "only at home does it run under a majority lease"
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_the_tasks_of_a_region_that_is_forgotten_go_on_elsewhere(seed: int) -> None:
     planet = MultiRegionWorld(seed, each=3)
     rest = planet.nodes_in("us") + planet.nodes_in("ap")

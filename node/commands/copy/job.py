@@ -35,18 +35,18 @@ from node.commands.logins.local_connections import export_connections
 from node.commands.terminal.failures import CommandError, UsageError
 from node.commands.terminal.inputs import load_node_config
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
-from node.core.scheduling.due_times import build_day_key
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
 from node.spec import addresses
 from node.spec.addresses import reads_all_schemas
 from node.spec.check import CheckedSpec, SpecChecker
-from node.spec.due import format_due_time, list_dated_texts, uses_due
+from node.spec.days import build_day_key
+from node.spec.due import format_due_time, get_periodic_schedule, list_dated_texts, uses_due
 from node.spec.effective import drop_operational_options
 from node.spec.model import SpecContext, split_path
 from node.spec.problems import InvalidSpec
-from node.spec.schedule import NICKNAMES
+from node.spec.schedule import NICKNAMES, check_schedule
 from node.spec.streams import name_stream_folder
 from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
@@ -63,7 +63,7 @@ OPERATIONAL_KEYS = ("steps", "limits", "retry", "targets")
 """The keys of a task that a later call may change without becoming another copy."""
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
-    "project", "batch", "after_batch", "description",
+    "project", "batch", "after_batch", "description", "defaults",
 )  # fmt: skip
 """The keys of a task file that mean something only in a mesh."""
 SMALL_FILE_BYTES = 1 << 20
@@ -115,6 +115,7 @@ class CopyJob:
         states_mode: The user has given a sink a mode or a key. The checked task omits a mode that is its default.
         is_named: The user has chosen the name of the task.
         due_ms: The time for `{due}`, in Unix milliseconds; 0 if the task does not use that.
+        due_schedule: The schedule of the task file, if `--due` has named one of its times.
     """
 
     task: CheckedSpec
@@ -130,6 +131,7 @@ class CopyJob:
     states_mode: bool = False
     is_named: bool = False
     due_ms: int = 0
+    due_schedule: str = ""
 
     @property
     def name_mark(self) -> Path:
@@ -269,7 +271,11 @@ def _set_due_time(job: CopyJob, draft: DraftTask, registry: Registry, now_ms: in
     if draft.due is None and not uses_due(spec):
         return job
 
-    due_ms = now_ms if draft.due is None else _parse_due_flag(draft.due, spec, draft.table.get("schedule"), registry)
+    due_ms = now_ms
+    if draft.due is not None:
+        scheduled = _add_schedule(spec, draft.table.get("schedule"))
+        due_ms = _parse_due_flag(draft.due, scheduled, registry)
+        job = dataclasses.replace(job, due_schedule=get_periodic_schedule(scheduled))
     if due_ms > now_ms:
         raise UsageError(f"--due: {format_due_time(due_ms, spec.timezone)} has not come yet; name a past time")
     if spec.mode != "full":  # the due time does not choose its rows
@@ -279,14 +285,25 @@ def _set_due_time(job: CopyJob, draft: DraftTask, registry: Registry, now_ms: in
     return dataclasses.replace(job, due_ms=due_ms, folder=job.folder.with_name(f"{job.folder.name}-{day}"))
 
 
-def _parse_due_flag(due: str, spec: TaskSpec, schedule: object, registry: Registry) -> int:
-    """Return the time that `--due` names. `schedule` is that of the task file, which has not been checked."""
+def _add_schedule(spec: TaskSpec, schedule: object) -> TaskSpec:
+    """Return the task with the schedule of its file, which has not been checked. Raises UsageError."""
+    if not isinstance(schedule, str):
+        return spec
+    scheduled = replace(spec, schedule=NICKNAMES.get(schedule, schedule))
+    try:
+        if periodic := get_periodic_schedule(scheduled):
+            check_schedule(periodic)
+    except ValueError as error:
+        raise UsageError(f"--due: {error}") from None
+    return scheduled
+
+
+def _parse_due_flag(due: str, spec: TaskSpec, registry: Registry) -> int:
+    """Return the time that `--due` names."""
     from node.spec.due_rules import explain_undatable, parse_single_due
 
     if obstacle := explain_undatable(spec, registry):
         raise UsageError(f"--due: {obstacle}")
-    if isinstance(schedule, str):
-        spec = replace(spec, schedule=NICKNAMES.get(schedule, schedule))
     try:
         return parse_single_due(due, spec)
     except ValueError as error:

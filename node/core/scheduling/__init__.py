@@ -11,6 +11,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
 - `due_times`: when a run was due, and which due times are still missing
+- `suspensions`: the periods in which a task was paused, which it does not make up by default
 - `definitions`, `restarts`: a run keeps its definition, or a successor takes its place
 - `dependencies`: when `after` starts a run
 - `past`: what an executor needs to know of earlier runs to check the sinks
@@ -80,7 +81,7 @@ Leases
 - The data is protected by the sink's compare-and-set, not by anything that a steward believes. A wrong steward only
   costs time.
 - A task with `on_partition = "pause"` is leased only while the steward holds the slot's majority lease
-  (`node.core.quorum`).
+  (`node.core.quorum`). So is a task that `prefers_majority`, but only in a home region with three or more voters.
 - The shards that may run at once share the task's rate evenly. When a shard ends, the others get its share, and the
   steward tells their executors (`Rates`). A shard that waits for its next attempt keeps its share. So the running
   shards stay within the task's rate, unless a `Rates` message is lost: it is sent only once.
@@ -88,7 +89,7 @@ Leases
 Regions
 - A task runs in the region of its steward, unless its spec names a region or nodes.
 - When a region has been dead for its takeover time, the nodes with the copies steward its slots, under newer tokens.
-  They run the tasks with `on_partition = "continue"` that are not pinned to the region. They run those with "pause"
+  They run the tasks that are not pinned to the region. They run those that state `on_partition = "pause"`
   only when the home region has no voters left, because all its nodes were forgotten.
 - When the region returns, the ledgers merge, and its slots are handed back, as they are to any preferred replica. A
   region that was only cut off claims its slots again at once.

@@ -5,7 +5,7 @@ pruned, their summary takes over these outcomes. So a missing day stays known fo
 """
 
 import datetime as dt
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -14,7 +14,7 @@ from node.core.forecast.past_runs import GOOD_STATES
 from node.core.scheduling.dead_letters import list_letter_runs
 from node.core.scheduling.restarts import get_requested_run
 from node.core.scheduling.task import MAX_CATCH_UP, LiveTask
-from node.spec.due import DUE_PLACEHOLDER, format_due, list_filled_texts
+from node.spec.days import build_day_key
 from state import merge
 from state.commands import StartRun
 from state.entries import RunFacts, TaskFacts
@@ -90,6 +90,18 @@ def list_skipped_times(task: LiveTask, due_ms: int) -> tuple[int, ...]:
     return tuple(skipped)
 
 
+def list_paused_times(task: LiveTask) -> list[int]:
+    """List the times since the last scheduled run that are not made up, because the task was suspended.
+
+    The next scheduled run records them as skipped. Until then, only the commands of the task show them.
+    """
+    suspensions = task.list_suspensions() if task.effective.spec.makes_up_periods and task.scheduled else []
+    if not suspensions:
+        return []
+    times = list_skipped_times(task, suspensions[-1].end_ms + 1)
+    return [ms for ms in times if any(suspension.covers(ms) for suspension in suspensions)]
+
+
 def collect_due_outcomes(task: LiveTask, facts: TaskFacts) -> DueOutcomes:
     """Return the outcome of each due time that these facts of the task know, except for replays of dead letters."""
     pruned = (pair for summary in facts.summaries for pair in summary.due_outcomes)
@@ -128,17 +140,6 @@ def _merge_outcomes(outcomes: DueOutcomes, pairs: Iterable[tuple[int, str]]) -> 
         if outcome in _OUTCOMES:
             merged[due_ms] = max(outcome, merged.get(due_ms, outcome), key=_OUTCOMES.index)
     return merged
-
-
-def build_day_key(spec: TaskSpec) -> Callable[[int], Hashable]:
-    """Return a function that gives equal keys to the due times for which the task reads the same rows.
-
-    A run by hand at noon, for example, reads the same day as the scheduled run of that morning.
-    """
-    texts = list_filled_texts(spec)
-    deciding = [dated for dated in texts if dated.selects_rows or dated.path[0] == "targets"] or texts
-    placeholders = sorted({match[0] for dated in deciding for match in DUE_PLACEHOLDER.finditer(dated.text)})
-    return lambda due_ms: tuple(format_due(placeholder, due_ms, spec.timezone) for placeholder in placeholders)
 
 
 def select_missing(outcomes: DueOutcomes, spec: TaskSpec, *, pending: Iterable[int] = ()) -> DueOutcomes:

@@ -334,7 +334,7 @@ class Leasing:
     def _list_unheard_regions(self, task: LiveTask) -> tuple[str, ...]:
         """List the regions that may have run the task during a partition, and have not reported that yet."""
         is_pinned = task.effective.spec.placement.region is not None
-        if is_pinned or task.needs_quorum:  # no other region runs it
+        if is_pinned or task.waits_for_home_region:  # no other region runs it
             return ()
         return tuple(self._scheduler.ownership.regions.list_out_of_step(self._scheduler.now))
 

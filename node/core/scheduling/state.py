@@ -17,6 +17,7 @@ from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.core.scheduling.eligibility import NodeInfoTable
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
+from node.spec.rules import MIN_PAUSE_REPLICAS
 from sharding.ids import TaskId, format_task_ids
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
@@ -51,6 +52,8 @@ class SchedulerState:
     """Whether this is the private node of a command such as `collect copy`. It selects the `run_policy`."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
+    count_voters: Callable[[str], int]
+    """Counts the nodes that vote on the majority lease of a slot in a region. `Core` sets it."""
     request_upstream: Callable[[TaskKey], None] | None = None
     """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
 
@@ -215,7 +218,11 @@ class SchedulerState:
             return True
         if task.effective.spec.placement.region == task.id.region:
             return False
-        return not task.needs_quorum or self.is_region_empty(task.id.slot)
+        return not task.waits_for_home_region or self.is_region_empty(task.id.slot)
+
+    def has_majority_vote(self, region: str) -> bool:
+        """Check whether this is the node's own region, and one side of a partition can have most of its voters."""
+        return region == self.region and self.count_voters(region) >= MIN_PAUSE_REPLICAS
 
     def ensure_claim(self, slot: int) -> Token:
         """Return the token under which this node leases the slot's jobs.

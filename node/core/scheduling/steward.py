@@ -243,6 +243,9 @@ class Steward:
             return
 
         for number, task in enumerate(task for task in scheduler.tasks.values() if task.tenant in changed):
+            # No command records the pause of a tenant, so `list_suspensions` does not know it.
+            if task.tenant not in tenants and task.effective.spec.makes_up_periods:
+                task.seen_ms = scheduler.wall_ms - task.delay_ms
             task.desired = task.desired.apply_tenant_pause(is_tenant_paused=task.tenant in tenants)
             if task.leased_count:
                 self._dirty_tasks.add(task.id)
@@ -725,6 +728,8 @@ class Steward:
     def _register_task(self, task: LiveTask) -> None:
         """Register the task with whatever watches its slot's lease, upstream tasks, task batch or sites."""
         spec = task.effective.spec
+        if spec.prefers_majority:
+            task.has_majority_vote = self.scheduler.has_majority_vote(task.id.region)
         if task.needs_quorum:
             self.readiness.quorum_tasks.add(task.id)
         if spec.after:

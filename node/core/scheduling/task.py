@@ -3,6 +3,7 @@
 import datetime as dt
 import functools
 import heapq
+import itertools
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
@@ -28,8 +29,10 @@ from node.core.scheduling.restarts import list_restart_requests
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.server_keys import ServerKey
 from node.core.scheduling.shards import LiveShard
+from node.core.scheduling.suspensions import Suspension, list_suspensions
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
 from node.spec.connections import list_connection_keys
+from node.spec.days import build_day_key
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.functions import list_function_offers
 from node.spec.outside_plugins import list_plugin_references
@@ -51,7 +54,7 @@ from state.commands import Home
 from state.entries import BulkFailure, SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, Fields, HostFailure, RunFact, TargetTotals, merge_fields
 from state.merge import DesiredState, RunRequest
-from state.summaries import is_run_pruned, parse_run_revision
+from state.summaries import is_run_pruned, is_scheduled_run, parse_run_revision
 
 MAX_CATCH_UP = 1000
 """The most missed scheduled times that `catch_up = "all"` makes up for."""
@@ -145,6 +148,8 @@ class LiveTask:
     """Attempts since its last progress whose own request has met a rate limit."""
     yields_until: float = 0.0
     """Until when it lets the other tasks of its `rate_key` go first, or 0; see `count_rate_limit`."""
+    has_majority_vote: bool = False
+    """Whether the steward is in the task's home region, and that has enough voters for one side to be a majority."""
     _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements, Home | None] | None = None
     _past_runs: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
@@ -319,6 +324,12 @@ class LiveTask:
     @property
     def needs_quorum(self) -> bool:
         """Whether the task runs only under the majority lease of its slot."""
+        spec = self.effective.spec
+        return spec.on_partition == "pause" or (self.has_majority_vote and spec.prefers_majority)
+
+    @property
+    def waits_for_home_region(self) -> bool:
+        """Whether no other region may take the task over for as long as its own has voters."""
         return self.effective.spec.on_partition == "pause"
 
     @property
@@ -684,7 +695,8 @@ class LiveTask:
 
     def _queue_runs_due_by(self, wall_ms: int) -> None:
         self.due_times = [ms for ms in self.due_times if self._is_still_due(ms)]
-        last = self._find_last_scheduled_time(wall_ms)
+        spec = self.effective.spec
+        last = self._find_last_period(wall_ms) if spec.makes_up_periods else self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
         if self.awaits_user:
             self.due_times = []
@@ -695,18 +707,28 @@ class LiveTask:
         backfill = self._find_backfill()
         open_times = [*self.due_times, self.run.request.at_ms] if self.run else self.due_times
         has_backlog = min(open_times, default=wall_ms) < backfill.end_ms
+        # A run of only some targets does not count, because the other targets need their run.
+        is_running = self.run is not None and not self.run.request.targets
+        skips_overlaps = (spec.overlap or spec.defaults.overlap) != "queue" and spec.catch_up != "all"
+        is_busy = skips_overlaps and not has_backlog and (is_running or bool(self.due_times))
+        if spec.makes_up_periods:
+            if is_busy:
+                self.seen_ms = wall_ms
+            else:
+                self._queue_periods(last, wall_ms)
+            return
+
         if has_backlog and backfill.start_ms <= self.find_next_start_time(last):
             instants = self._list_due_times(last, wall_ms, from_oldest=True)
             self.seen_ms = instants[-1] if instants else last
             self.due_times.extend(instants)
             return
 
-        instants = self._list_due_times(last, wall_ms, from_oldest=self.effective.spec.catch_up == "all")
+        instants = self._list_due_times(last, wall_ms, from_oldest=spec.catch_up == "all")
         self.seen_ms = instants[-1] if instants else last
         if not instants:
             return
 
-        spec = self.effective.spec
         has_missed = len(instants) > 1 or wall_ms - instants[-1] > MISSED_AFTER_MS
         if has_missed:
             if spec.catch_up == "none":
@@ -714,12 +736,56 @@ class LiveTask:
             if spec.catch_up != "all":
                 instants = instants[-1:]
 
-        # A run of only some targets does not count, because the other targets need their run.
-        is_running = self.run is not None and not self.run.request.targets
-        skips_overlaps = spec.overlap == "skip" and spec.catch_up != "all"
-        if skips_overlaps and not has_backlog and (is_running or self.due_times):
+        if not is_busy:
+            self.due_times.extend(instants)
+
+    def _find_last_period(self, wall_ms: int) -> int:
+        """Return the scheduled time after which a task that makes up its periods still needs a run for each.
+
+        Unlike in `_find_last_scheduled_time`, a run that a user has requested takes the place of none of them.
+        """
+        since = [self.submission.created_ms, self.desired.rescheduled_ms]
+        if self.desired.cancelled_at >= 0:  # the first request after a cancel puts the schedule in force again
+            runs = (request for request in self.desired.requests if request.kind == "run")
+            since += [request.at_ms for request in runs if not self.desired.is_cancelled(request)][:1]
+        times = [ms - self.delay_ms for ms in since if ms > 0]
+        times += [self.seen_ms, *(min(summary.last_scheduled_ms, wall_ms) for summary in self.facts.summaries)]
+
+        # Future times, recorded by a clock that was ahead, do not count yet.
+        facts = (merge.find_run_fact(self.facts, run) for run in filter(is_scheduled_run, reversed(self.facts.runs)))
+        times.append(next((fact.scheduled_ms for fact in facts if fact and fact.scheduled_ms <= wall_ms), 0))
+        return max((ms for ms in times if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS), default=wall_ms)
+
+    def _queue_periods(self, last_ms: int, until_ms: int) -> None:
+        """Add the scheduled times after `last_ms` to `due_times`, oldest first, except those of a suspension.
+
+        Of successive times that load the same day, only the last stays. A long backlog is added in portions.
+        """
+        room = max(0, MAX_CATCH_UP - len(self.due_times))
+        times = list(itertools.islice(self._iter_unsuspended_times(last_ms, until_ms), room + 1))
+        self.seen_ms = max([last_ms, *times[:room]])
+        if not times[:room]:
             return
-        self.due_times.extend(instants)
+
+        # The time after the portion is looked at too, because it may load the same day as the last one in it.
+        candidates = [*self.due_times[-1:], *times]
+        days = itertools.groupby(candidates, build_day_key(self.effective.spec))
+        latest = (max(same_day) for _, same_day in days)
+        self.due_times[-1:] = [ms for ms in latest if ms <= self.seen_ms]
+
+    def _iter_unsuspended_times(self, ms: int, until_ms: int) -> Iterator[int]:
+        suspensions = self.list_suspensions() if ms < self.desired.updated_ms else []
+        while (ms := self.find_next_scheduled_time(ms)) <= until_ms:
+            if suspension := next((period for period in suspensions if period.covers(ms)), None):
+                ms = suspension.end_ms
+            else:
+                yield ms
+
+    def list_suspensions(self) -> list[Suspension]:
+        """List the periods of the schedule whose runs would have started while the task was suspended."""
+        delay = self.delay_ms
+        periods = list_suspensions(self.effective.submitted, self.facts.commands)
+        return [Suspension(period.start_ms - delay, period.end_ms - delay) for period in periods]
 
     def _is_still_due(self, ms: int) -> bool:
         # A new steward may know the cancel of a run, but not the run. That run never ends, and would block the others.

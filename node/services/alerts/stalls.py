@@ -26,7 +26,7 @@ from node.core.scheduling.retries import is_outage
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
-from node.core.task_view import explain_blocked_task, explain_waiting_task
+from node.core.task_view import explain_blocked_task, explain_waiting_task, lacks_majority
 from node.service import ServiceHost
 from node.services.alerts.settings import STALLED_AFTER
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
@@ -38,6 +38,7 @@ MAX_REPORT_AGE_MS = 30_000
 """A job that waits for its source reports every second. A job that is stuck in a sink does not report."""
 RECOVERY_SECONDS = 15.0
 """An outage is over when an attempt has lasted this long. An idle queue makes no checkpoint that would show it."""
+NO_MAJORITY_REMEDY = "if those nodes are gone for good, run `collect cluster drain NODE --forget` for each"
 QUEUE_STUCK = "it waits for a free place, but no other run is about to free one"
 
 
@@ -94,6 +95,9 @@ class StallDetector:
             yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)), blocked[1])
         elif task.desired.paused or self._rate_queues.is_in_outage(task):
             return
+        elif lacks_majority(self._core, task):
+            text = f"{explain_waiting_task(self._core, task)}; {NO_MAJORITY_REMEDY}"
+            yield _build_blocked_symptom(task.tenant, AlertExample(name, text, str(task.id)), "waiting")
         elif outage := _find_outage(task, name):
             yield outage
         elif reason := self._explain_stall(task):

@@ -52,6 +52,7 @@ from node.services.tasks.control.sites import list_site_commands
 from node.services.tasks.control.states import list_state_commands
 from node.services.tasks.control.targets import check_target_action
 from node.services.tasks.create.losses import ReplacedCopies, TaskLosses
+from node.services.tasks.create.repeated_days import list_repeated_days
 from node.services.tasks.hosts.local_paths import HomeChange, PathLocator
 from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance
@@ -231,6 +232,7 @@ class TaskChanger:
         if move := self._plan_home_change(reader, options).move:
             cause = f"the edit moves {move} without copying files, so "
             listed = [Loss(effect=cause + loss.effect, tables=loss.tables, rows=loss.rows) for loss in listed]
+        listed += list_repeated_days(reader, commands, self._registry)
         require_confirmation([*listed, *losses.list_buffer_losses(undelivered)], confirmed=False)
 
     def _plan_home_change(self, reader: TaskReader, options: ControlOptions) -> HomeChange:

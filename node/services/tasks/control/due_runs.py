@@ -1,23 +1,18 @@
 """Runs a task that uses `{due}` for past times."""
 
-from collect_node.plurals import abbreviate_names, format_count
-from collect_node.schema.losses import Loss
+from collect_node.plurals import format_count
 from node.base.problems import build_refusal, require_confirmation
-from node.core.scheduling.due_times import (
-    STORED_OUTCOMES,
-    build_day_key,
-    collect_due_outcomes,
-    list_pending_times,
-)
+from node.core.scheduling.due_times import list_pending_times
 from node.core.task_view import TaskReader
 from node.services.tasks.control.options import ControlOptions
+from node.services.tasks.create.repeated_days import list_repeats
 from node.services.tasks.storage.store import name_run
+from node.spec.days import repeats_rows
 from node.spec.due_rules import (
     MAX_DUE_RUNS,
     explain_undatable,
     format_due_argument,
     list_due_times,
-    repeats_rows,
 )
 from plugins.catalog.registry import Registry
 from state.commands import Command, StartRun
@@ -45,7 +40,7 @@ def start_due_runs(reader: TaskReader, options: ControlOptions, run_key: str, re
         raise build_refusal(409, "due", f"{problem}; ask for fewer, or wait until these have ended")
 
     if repeats_rows(spec):
-        require_confirmation(_list_repeats(reader, times, pending), confirmed=options.confirmed)
+        require_confirmation(list_repeats(reader, spec, times), confirmed=options.confirmed)
     targets = tuple(dict.fromkeys(options.targets))
     run = name_run("run", reader, run_key)
     return [StartRun(run, accept_sink=options.accept_sink, targets=targets, due_times=tuple(times))]
@@ -65,20 +60,3 @@ def _parse_due(reader: TaskReader, due: str) -> list[int]:
         return list_due_times(due, reader.effective.spec)
     except ValueError as error:
         raise build_refusal(422, "due", f"due: {error}") from None
-
-
-def _list_repeats(reader: TaskReader, times: list[int], pending: list[int]) -> list[Loss]:
-    """Describe the times whose rows an appending sink already has, or is about to get, if there are any."""
-    spec = reader.effective.spec
-    outcomes = collect_due_outcomes(reader.live_task, reader.facts)
-    stored = [due_ms for due_ms, outcome in outcomes.items() if outcome in STORED_OUTCOMES]
-    day_key = build_day_key(spec)
-    known = set(map(day_key, [*stored, *pending]))
-
-    repeated = [format_due_argument(due_ms, spec) for due_ms in times if day_key(due_ms) in known]
-    if not repeated:
-        return []
-    effect = (
-        f"the task appends, and already has a run for {abbreviate_names(repeated)}, whose rows would be there twice"
-    )
-    return [Loss(effect=effect, rows=0, alternative="leave these out, or set replace_by in the sink")]

@@ -42,6 +42,7 @@ from node.services.tasks.create.group_commit import (
     parse_grouped_key,
 )
 from node.services.tasks.create.losses import TaskLosses, should_keep_rows
+from node.services.tasks.create.repeated_days import list_repeated_days
 from node.services.tasks.hosts.addresses import AddressChecks
 from node.services.tasks.hosts.home_node import HomeChoice, TaskHomes
 from node.services.tasks.hosts.home_region import HomeRegions, get_pinned_region
@@ -53,6 +54,8 @@ from node.services.tasks.storage.replicas import ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.connections import strip_connection_url
+from node.spec.days import loads_days
+from node.spec.defaults import align_defaults
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
@@ -193,6 +196,8 @@ class TaskSubmits:
         confirmed: Confirmed = False,
     ) -> web.Response:
         """Create a task. Resubmitting a named task gives 200 and a new run, unless it is incremental and active.
+
+        A task whose schedule loads days with `{due}` gets no new run either.
 
         201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
         one task per sink. Either all of them are created, or none.
@@ -699,12 +704,12 @@ class TaskCreator:
             submitted = msgspec.structs.replace(submitted, schedule=spec.schedule)
 
         deleted = reader.desired.deleted
-        if not deleted and strip_range(spec) != strip_range(submitted):
-            raise _build_other_spec_error(submission, spec, submitted)
+        if not (deleted or is_same_task(spec, submitted)):
+            raise _build_other_spec_error(submission, spec, align_defaults(submitted, spec))
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
             raise build_deleted_task_error(submission.name)
-        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=call.force)):
+        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], self._registry, force=call.force)):
             return []
         return self._list_rerun_commands(reader, submission, submitted, call)
 
@@ -730,9 +735,11 @@ class TaskCreator:
         if submitted.sites is not None and not deleted and submitted.schedule != MANUAL:
             commands.append(CommandSites("run"))
         commands.append(start)
-        # Here the request only ends a cancel. The run is left to the upstream tasks, the sites or `collect run`.
-        if submitted.after or submitted.sites is not None or submitted.schedule == MANUAL:
+        # Here the request only ends a cancel. The run is left to upstream tasks, sites, schedule or `collect run`.
+        is_started_by_others = submitted.after or submitted.sites is not None or submitted.schedule == MANUAL
+        if is_started_by_others or (_has_scheduled_days(submitted, self._registry) and not call.force):
             commands.append(AbandonRun(start.run))
+        require_confirmation(list_repeated_days(reader, commands, self._registry), confirmed=call.confirmed)
         return commands
 
     def _list_losses(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> list[Loss]:
@@ -837,14 +844,26 @@ def build_name_taken_error(name: str, *, several: bool) -> Refused:
     )
 
 
-def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
+def needs_no_run(spec: TaskSpec, state: str, registry: Registry, *, force: bool) -> bool:
     """Check whether a resubmitted task needs no new run, because it collects new data automatically.
 
     Neither does a deferred task that still waits for its run.
     """
     if spec.is_deferred and state in ("pending", "paused") and not force:
         return True
-    return spec.mode == "incremental" and not force and state not in TERMINAL
+    if force or state in TERMINAL:
+        return False
+    return spec.mode == "incremental" or _has_scheduled_days(spec, registry)
+
+
+def _has_scheduled_days(spec: TaskSpec, registry: Registry) -> bool:
+    """Check whether the schedule of a task loads each day. A run for the time of a submit would load one twice."""
+    return spec.is_periodic and loads_days(spec, registry)
+
+
+def is_same_task(stored: TaskSpec, submitted: TaskSpec) -> bool:
+    """Check whether a submit repeats the stored task of its name, and does not try to change it."""
+    return strip_range(stored) == strip_range(align_defaults(submitted, stored))
 
 
 def strip_range(spec: TaskSpec) -> dict[str, Any]:

@@ -29,13 +29,14 @@ from node.services.tasks.create.submit import (
     Force,
     TaskSubmits,
     build_name_taken_error,
+    is_same_task,
     needs_no_run,
-    strip_range,
 )
 from node.services.tasks.queries.read import ReadCoverage
 from node.services.tasks.queries.site_summaries import build_site_refusal
 from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef
 from node.spec.check import CheckedSpec
+from node.spec.defaults import align_defaults
 from node.spec.effective import compute_lower_bound, find_ranges_to_collect
 from node.spec.problems import diff_specs
 from node.spec.schedule import find_first_start
@@ -153,15 +154,16 @@ class TaskPreviews:
 
     def _compare_with_existing_task(self, plan: SubmitPlan, existing: Task, spec: TaskSpec, *, force: bool) -> None:
         before = msgspec.convert(existing.spec, TaskSpec)
+        spec = align_defaults(spec, before)
         plan.task = existing.id
         plan.changes = diff_specs(existing.spec, {**msgspec.to_builtins(spec), "priority": spec.priority})
-        if strip_range(before) != strip_range(spec):
+        if not is_same_task(before, spec):
             plan.does = "refuse"
             if should_start_over(before, spec, self._host.registry):
                 plan.warnings.append(explain_start_over(before, spec, self._host.registry))
                 plan.anew = True
         else:
-            plan.does = "nothing" if needs_no_run(spec, existing.state, force=force) else "run"
+            plan.does = "nothing" if needs_no_run(spec, existing.state, self._host.registry, force=force) else "run"
 
     @post("/v1/tasks/try", problems=(409, 422, 429, 503), destroys=False, **TASK_FILE)
     async def try_task(

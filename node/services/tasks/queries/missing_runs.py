@@ -6,16 +6,13 @@ from collect_node.schema.tasks import MISSING_RUNS
 from node.core.scheduling.due_times import (
     DueOutcomes,
     collect_due_outcomes,
+    list_paused_times,
     list_pending_times,
     select_missing,
 )
 from node.core.task_view import TaskReader
-from node.spec.due_rules import (
-    find_next_due,
-    format_due_argument,
-    keeps_other_days,
-    repeats_rows,
-)
+from node.spec.days import keeps_other_days, repeats_rows
+from node.spec.due_rules import find_next_due, format_due_argument
 from plugins.catalog.registry import Registry
 
 MAX_LISTED_PERIODS = 5
@@ -32,7 +29,7 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     if not reader.effective.uses_due or not keeps_other_days(spec, registry):
         return []
 
-    outcomes = collect_due_outcomes(task, reader.facts)
+    outcomes = dict.fromkeys(list_paused_times(task), "skipped") | collect_due_outcomes(task, reader.facts)
     missing = select_missing(outcomes, spec, pending=list_pending_times(task))
     periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)

@@ -37,6 +37,7 @@ class TaskTexts:
         if not isinstance(task, dict):
             raise build_refusal(400, "malformed", "the body must be a table, such as a task")
         try:
+            task.pop("defaults", None)  # the node chooses them again
             task = {key: _simplify_part(key, part) for key, part in task.items() if part is not None}
             return TaskText(toml=format_task_file(task), task=task)
         except (ValueError, RecursionError) as error:

@@ -13,6 +13,7 @@ from node.services.alerts import stalls
 from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS
 from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.core.scheduling.partitions import NAMES, TTL, PartitionedMesh
 from tests.node.host import open_host
 
 STREAM: dict[str, Any] = {"source": {"plugin": "solo", "idle_timeout": "never"}, "mode": "incremental"}
@@ -131,3 +132,24 @@ async def test_the_outage_of_a_stream_is_reported_until_an_attempt_lasts(watch: 
     assert await watch.scan_after_a_minute() == {task: "sink sql: down"}
     watch.harness.end_job(watch.harness.only_job("solo"), "progress", position=5)
     assert await watch.scan_after_a_minute() == {}
+
+
+@pytest.mark.costly
+async def test_a_task_without_a_majority_is_blocked_at_once_and_only_on_that_side(tmp_path: Path) -> None:
+    mesh = PartitionedMesh()
+    mesh.harnesses[0].submit(make_spec(**STREAM, defaults={"on_partition": "pause"}))
+    mesh.run(3.0)
+    mesh.cut = "a"
+    mesh.set_dead_pairs(frozenset(frozenset({"a", name}) for name in NAMES[1:]))
+    mesh.run(3 * TTL)
+
+    causes = {}
+    for harness in mesh.harnesses:
+        async with open_host(harness, tmp_path) as host:
+            host.settings.declare_settings(SETTINGS)
+            detector = stalls.StallDetector(host)
+            await detector.begin_scan()
+            for task in harness.core.scheduler.tasks.values():
+                causes |= {(harness.name, found.rule): found.cause for found in detector.check_task(task)}
+    assert list(causes) == [("a", "blocked")]
+    assert "no majority" in causes["a", "blocked"]
