@@ -69,6 +69,7 @@ class CopyCall:
     def create_node(self) -> PrivateNode:
         node = PrivateNode(configure_node(self.job), self.registry, self.job.task, self.job.origin)
         node.job_options.due_ms = self.job.due_ms
+        node.job_options.due_schedule = self.job.due_schedule
         return node
 
     async def take_own_name(self) -> None:

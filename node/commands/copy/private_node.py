@@ -135,6 +135,7 @@ class JobOptions(msgspec.Struct):
             know.
         releases_history: The runs remove the rows that were kept despite `on_delete`; see `kept_history`.
         due_ms: The time for `{due}`; 0 if the task does not use that.
+        due_schedule: The schedule to which that time belongs, if any.
 
     """
 
@@ -145,6 +146,7 @@ class JobOptions(msgspec.Struct):
     accepts_new_columns: bool = False
     releases_history: bool = False
     due_ms: int = 0
+    due_schedule: str = ""
 
 
 class PrivateNode(LocalNode):
@@ -241,7 +243,7 @@ class PrivateNode(LocalNode):
         """Return a job of the task with the options of this call, which the task's history does not know."""
         options = self.job_options
         if options.due_ms:
-            job = replace(job, due_ms=options.due_ms)
+            job = replace(job, due_ms=options.due_ms, due_schedule=options.due_schedule)
         if options.bookmarks:
             job = _attach_drafts(job, options.bookmarks, self.open_task())
 

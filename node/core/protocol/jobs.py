@@ -369,6 +369,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     The task:
         spec: The task's spec as canonical JSON.
         due_ms: The time for `{due}`, in Unix milliseconds. 0 stands for the time at which the job starts.
+        due_schedule: The schedule to which `due_ms` belongs, in a copy, whose `spec` has none.
         undated_spec: The spec with its placeholders, once a worker has filled `{due}` into `spec`; otherwise empty.
         batch: The task batch to which the task belongs, if any.
         policy: What the tenant may use. The node that runs the job sets it.
@@ -492,6 +493,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     plugin_versions: dict[str, str] = {}
     due_ms: int = 0
     undated_spec: bytes = b""
+    due_schedule: str = ""
 
     @property
     def run_policy(self) -> RunPolicy:

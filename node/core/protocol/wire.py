@@ -118,6 +118,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     due_ms: int = 0
     undated_spec: bytes = b""
     doubt: str = ""
+    due_schedule: str = ""
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):

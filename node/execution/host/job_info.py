@@ -433,7 +433,7 @@ def replaces_rows(info: JobInfo, index: int) -> bool:
 def _fill_due_time(job: Job) -> Job:
     """Return the job with its due time in its spec. The jobs that are derived from it are not filled in again."""
     try:
-        spec = fill_due(decode_job_spec(job.spec), job.due_ms or read_wall_ms())
+        spec = fill_due(decode_job_spec(job.spec), job.due_ms or read_wall_ms(), job.due_schedule)
     except DueError as error:
         raise Permanent(str(error), code="options") from None
     return msgspec.structs.replace(job, spec=msgspec.json.encode(spec), undated_spec=job.spec)

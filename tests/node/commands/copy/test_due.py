@@ -50,6 +50,22 @@ def test_a_task_file_takes_a_date() -> None:
     assert query_sqlite(Path("out.db"), "SELECT day, at FROM orders ORDER BY id") == [(d, "02:30+0900") for d in DAYS]
 
 
+def test_the_windows_of_a_task_file_meet_when_the_clocks_change() -> None:
+    Path("orders.toml").write_text(
+        """
+        schedule = "30 2 * * *"
+        timezone = "Europe/Berlin"
+        source = { plugin = "csv", path = "all.csv" }
+        transform = [{ plugin = "fields", set = { since = "{due-1d:%d. %R}", until = "{due:%d. %R}" } }]
+        sink = { plugin = "sqlite", path = "out.db", table = "orders", mode = "append" }
+        """
+    )
+    for day in ("2026-03-29", "2026-03-30"):
+        read_result("orders.toml", "--due", day)
+    windows = query_sqlite(Path("out.db"), "SELECT DISTINCT since, until FROM orders ORDER BY 1")
+    assert windows == [("28. 02:30", "29. 03:00"), ("29. 03:00", "30. 02:30")]
+
+
 def test_a_constant_with_the_date_does_not_restart_a_cursor() -> None:
     arguments = ("all.csv", "out.db", "--incremental", "id", "--write-mode", "append", "--compute", "seen = {due:%F}")
     assert [read_result(*arguments, "--due", day).rows for day in DAYS] == [2, 0]
