@@ -2,6 +2,8 @@
 
 A run keeps only the text of such a warning, so this module matches that text. It uses nothing but the list of tasks,
 so it also works on a mesh that has not been upgraded yet.
+
+It also finds the tasks that still have the defaults of that version.
 """
 
 import re
@@ -13,8 +15,10 @@ from collect_node import AsyncClient
 from collect_node._plugin import outcomes
 from collect_node._plugin.notices import Notice
 from collect_node.schema.cluster import Diagnosis
-from collect_node.schema.spec import Expectations
+from collect_node.schema.spec import PLAIN_DEFAULTS, Expectations, TaskSpec
 from collect_node.schema.tasks import Task
+from node.spec.defaults import choose_defaults
+from plugins.catalog.registry import Registry
 
 CHECK = "upgrade"
 _REPEATED_TABLE = "each run appends all its rows again"
@@ -57,17 +61,24 @@ _WARNINGS = {
 }
 """A doubt or a gap -> the pattern of the warnings that it has replaced. The first match counts."""
 
+_RISKS = {
+    "overlap": "skips the periods that are due during a slow run",
+    "catch_up": "makes up only the last period of an outage",
+    "on_partition": "can deliver rows from both sides of a network partition",
+}
+
 
 async def fetch_affected_tasks(client: AsyncClient) -> list[Diagnosis]:
     """Examine the tasks that are likely to run again: those with a name, and those that wait for their next run."""
     tasks = {task.id: task async for task in client.iter_tasks(name="*")}
     tasks |= {task.id: task async for task in client.iter_tasks(state=["scheduled"])}
 
+    registry = Registry.from_entry_points()
     diagnoses: list[Diagnosis] = []
     for task in tasks.values():
         # Only a single task comes with its streams.
         whole = await client.get_task(task.id) if task.mode == "incremental" and task.run else task
-        diagnoses += diagnose_task(whole)
+        diagnoses += [*diagnose_task(whole), *diagnose_defaults(task, registry)]
     return diagnoses
 
 
@@ -94,6 +105,22 @@ def diagnose_task(task: Task) -> Iterator[Diagnosis]:
                 what=f"{label} may {outcome} from now on, because its last run has warned: {warning}",
                 remedy=f"remove the cause. To accept it, {rules.suggest_dismissal(notice.kind)}",
             )
+
+
+def diagnose_defaults(task: Task, registry: Registry) -> Iterator[Diagnosis]:
+    """Report a task that would get safer defaults if it were applied again."""
+    spec = msgspec.convert(task.spec, TaskSpec)
+    chosen = choose_defaults(spec, registry)
+    keys = [key for key in PLAIN_DEFAULTS if getattr(chosen, key) and not getattr(spec.defaults, key)]
+    if keys:
+        risks = " and ".join(_RISKS[key] for key in keys)
+        stated = " and ".join(f'{key} = "{PLAIN_DEFAULTS[key]}"' for key in keys)
+        yield Diagnosis(
+            check=CHECK,
+            state="warning",
+            what=f"task {task.name or task.id} still has the defaults of version 3.5.0, so it {risks}",
+            remedy=f"run `collect task apply FILE` when all nodes are upgraded. To keep it so, first add {stated}",
+        )
 
 
 def _match_warnings(warnings: Iterable[str]) -> dict[Notice, str]:

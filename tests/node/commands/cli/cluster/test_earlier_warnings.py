@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from collect_node.schema.tasks import Run, StreamStatus, Task
-from node.commands.cli.cluster.earlier_warnings import diagnose_task
+from node.commands.cli.cluster.earlier_warnings import diagnose_defaults, diagnose_task
+from tests.support.spec_checker import REGISTRY
 
 SHORT = "rows may be missing: the pages ended after 40 rows, but the API reports 100"
 
@@ -49,3 +50,25 @@ def test_a_table_that_is_appended_again_and_again_is_listed() -> None:
 )
 def test_other_tasks_are_not_listed(task: Task) -> None:
     assert list(diagnose_task(task)) == []
+
+
+API = {"plugin": "http", "url": "https://example.org/{due:%F}"}
+DAYS = {"schedule": "0 6 * * *", "source": API, "sink": [{"plugin": "jsonl", "path": "out", "mode": "append"}]}
+HOOK = {"mode": "incremental", "source": {"plugin": "csv"}, "sink": [{"plugin": "http"}]}
+
+
+@pytest.mark.parametrize(
+    ("spec", "stated"),
+    [
+        (DAYS, 'overlap = "skip" and catch_up = "last"'),
+        (DAYS | {"overlap": "queue"}, 'catch_up = "last"'),
+        (HOOK, 'on_partition = "continue"'),
+        (DAYS | {"defaults": {"overlap": "queue", "catch_up": "all"}}, ""),
+        (DAYS | {"overlap": "skip", "catch_up": "last"}, ""),
+        (HOOK | {"on_partition": "continue"}, ""),
+        (HOOK | {"mode": "full"}, ""),
+    ],
+)
+def test_a_task_with_earlier_defaults_is_listed(spec: dict[str, object], stated: str) -> None:
+    diagnoses = diagnose_defaults(make_task(spec=spec), REGISTRY)
+    assert [diagnosis.remedy.partition("first add ")[2] for diagnosis in diagnoses] == ([stated] if stated else [])
