@@ -148,7 +148,7 @@ class TaskControls:
         self, change: Change, caller: Caller, *, reload: Reload = False, confirmed: Confirmed = False
     ) -> Reply[Task]:
         """Replace the task's spec."""
-        spec = await self._submits.read_replacement(change.request, caller.tenant)
+        spec = await self._submits.read_replacement(change.request, change.task, caller.tenant)
         self._submits.require_sent_code([spec])
         async with self._submits.upstream.check_dependencies([spec]) as warnings:
             choice = await self._submits.homes.choose_home([spec], reserve=True)

@@ -134,6 +134,7 @@ class BulkSubmit:
         self._tasks = tasks
         checker = tasks.build_checker(own)
         self._checker = ShapeChecker(checker)
+        self._modes = tasks.build_default_modes(checker)
         self._unshared_commits = UnsharedCommits(checker.plugins.registry)
         self._queue = tasks.check_queues[own]
         self._key = key
@@ -165,17 +166,30 @@ class BulkSubmit:
             spec = self._checker.check_by_shape(line)
             if spec is None and line.strip():
                 try:
-                    spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
+                    completed = await self._add_default_mode(line)
+                    spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, completed))
                     self._warn_of_unshared_rate(spec)  # the other lines of its shape have the same limits
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
                     invalid.append(line)
+                except Refused as refused:
+                    self._reject_line(index, refused.problem)
                 await asyncio.sleep(0)  # the full check takes as long as many lines of a shape
             if spec is not None:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)
                 self._unshared_commits.add_task(spec.spec)
         return CheckedGroup(start // GROUP_SIZE, self._reject_page_tasks(checked), invalid)
+
+    async def _add_default_mode(self, line: bytes) -> bytes:
+        try:
+            task_file = parse_json(line)
+        except ValueError:  # the check reports it
+            return line
+        if not self._modes.lacks_mode(task_file):
+            return line
+        await self._modes.add_mode(task_file)
+        return msgspec.json.encode(task_file)
 
     def _reject_page_tasks(self, checked: list[tuple[int, CheckedSpec]]) -> list[tuple[int, CheckedSpec]]:
         """Return the lines without those that are pages of one API, and would each read the later pages too."""

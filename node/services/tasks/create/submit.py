@@ -32,6 +32,7 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.batches.after_batch import TaskBatchWatcher
 from node.services.tasks.batches.pauses import PausedTaskBatches
+from node.services.tasks.create.default_mode import DefaultModes
 from node.services.tasks.create.delays import DelayMs, mark_as_delayed, set_start_time
 from node.services.tasks.create.dependencies import UpstreamReader
 from node.services.tasks.create.group_commit import (
@@ -50,7 +51,7 @@ from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS
 from node.services.tasks.hosts.plugin_node import PluginNodes
 from node.services.tasks.storage.diff_tasks import update_diff_tasks
-from node.services.tasks.storage.replicas import ReadTask, Replicas
+from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.connections import strip_connection_url
@@ -223,7 +224,7 @@ class TaskSubmits:
         self._host.health.throttle.admit_submit()
         task_file = copy.deepcopy(call.task)  # the check changes it
         try:
-            specs = await self.build_checker().check_file_async(task_file, self.check_queues[None])
+            specs = await self._check_task_file(task_file, self.build_checker())
         except InvalidSpec as error:
             choice = self.plugin_nodes.choose_nodes(find_plugin_references(call.task))
             if choice is None:
@@ -247,15 +248,25 @@ class TaskSubmits:
     async def read_task_file(self, request: web.Request, own_tenant: str | None) -> list[CheckedSpec]:
         """Check the task file in a request, and return its tasks. Raises as `_forward_or_refuse` does."""
         body = await read_body(request)
-        checker = self.build_checker(own_tenant)
         async with self._forward_or_refuse(request, body):
-            return await checker.check_file_async(decode_task(request, body), self.check_queues[own_tenant])
+            return await self._check_task_file(decode_task(request, body), self.build_checker(own_tenant))
 
-    async def read_replacement(self, request: web.Request, own_tenant: str | None) -> CheckedSpec:
+    async def _check_task_file(self, task_file: Any, checker: SpecChecker) -> list[CheckedSpec]:
+        await self.build_default_modes(checker).add_mode(task_file)
+        return await checker.check_file_async(task_file, self.check_queues[checker.token_tenant])
+
+    def build_default_modes(self, checker: SpecChecker) -> DefaultModes:
+        return DefaultModes(checker, self.check_queues[checker.token_tenant], self._replicas)
+
+    async def read_replacement(self, request: web.Request, task: TaskRef, own_tenant: str | None) -> CheckedSpec:
         """Check the new spec of an existing task in a request. Raises as `_forward_or_refuse` does."""
         body = await read_body(request)
+        task_file = decode_task(request, body)
+        modes = self.build_default_modes(self.build_checker(own_tenant))
+        if modes.lacks_mode(task_file):
+            await modes.choose_mode(task_file, (await self._replicas.read_about(task, ReadTask)).spec)
         async with self._forward_or_refuse(request, body):
-            return await self.check_replacement(decode_task(request, body), own_tenant)
+            return await self.check_replacement(task_file, own_tenant)
 
     @contextlib.asynccontextmanager
     async def _forward_or_refuse(self, request: web.Request, body: bytes) -> AsyncIterator[None]:
@@ -295,7 +306,7 @@ class TaskSubmits:
         if delay_ms is not None:
             set_start_time(task_file, delay_ms)
         async with self._forward_or_refuse(request, body):
-            specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
+            specs = await self._check_task_file(task_file, checker)
         has_sinks = "sinks" in task_file
         if uses_shapes and not has_sinks:
             shapes.add_shape(body, specs[0])

@@ -141,7 +141,11 @@ class HistoryTransfer:
         data = base64.b64decode(given.facts)
         entry = history.submission
         if request.spec is not None:
-            checked = await self._submits.check_replacement(copy.deepcopy(request.spec), None)
+            task_file = copy.deepcopy(request.spec)
+            modes = self._submits.build_default_modes(self._submits.build_checker())
+            if modes.lacks_mode(task_file):
+                await modes.choose_mode(task_file, msgspec.to_builtins(history.build_task().effective.spec))
+            checked = await self._submits.check_replacement(task_file, None)
             _replace_definition(history, checked, writer=self._core.writer, start_over=request.start_over)
             data = compress_facts(list(history.ledger.iter_facts()))
             home = (await self._submits.homes.choose_home([checked], reserve=not request.plan)).home

@@ -55,7 +55,7 @@ class TaskEdits:
         self, request: web.Request, task: PathTask, caller: Caller, *, reload: Reload = False
     ) -> EditPlan:
         """Say what replacing the task's spec would do. Nothing is changed. It is refused as the PUT would be."""
-        checked = await self.submits.read_replacement(request, caller.tenant)
+        checked = await self.submits.read_replacement(request, task, caller.tenant)
         current = await self.replicas.read_about(task, ReadTask)
         before = msgspec.convert(current.spec, TaskSpec)
         after = decode_spec(checked.data)
