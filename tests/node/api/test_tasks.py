@@ -375,7 +375,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
     async with asyncio.timeout(HANG_TIMEOUT):
         while len((await client.list_tasks(tenant="broken", last_run="failed")).items) < 2:
             await asyncio.sleep(0.05)
-    async with http.get("/v1/failures") as response:
+    async with http.get("/v1/failures?tenant=broken") as response:
         (group,) = (await response.json())["groups"]
     assert sorted(group["tasks"].values()) == ["apples", "pears"]
     assert group["count"] == 2

@@ -32,6 +32,7 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.batches.after_batch import TaskBatchWatcher
 from node.services.tasks.batches.pauses import PausedTaskBatches
+from node.services.tasks.create.default_mode import DefaultModes
 from node.services.tasks.create.delays import DelayMs, mark_as_delayed, set_start_time
 from node.services.tasks.create.dependencies import UpstreamReader
 from node.services.tasks.create.group_commit import (
@@ -42,6 +43,7 @@ from node.services.tasks.create.group_commit import (
     parse_grouped_key,
 )
 from node.services.tasks.create.losses import TaskLosses, should_keep_rows
+from node.services.tasks.create.repeated_days import list_repeated_days
 from node.services.tasks.hosts.addresses import AddressChecks
 from node.services.tasks.hosts.home_node import HomeChoice, TaskHomes
 from node.services.tasks.hosts.home_region import HomeRegions, get_pinned_region
@@ -49,10 +51,12 @@ from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS
 from node.services.tasks.hosts.plugin_node import PluginNodes
 from node.services.tasks.storage.diff_tasks import update_diff_tasks
-from node.services.tasks.storage.replicas import ReadTask, Replicas
+from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.connections import strip_connection_url
+from node.spec.days import loads_days
+from node.spec.defaults import align_defaults
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
@@ -194,6 +198,8 @@ class TaskSubmits:
     ) -> web.Response:
         """Create a task. Resubmitting a named task gives 200 and a new run, unless it is incremental and active.
 
+        A task whose schedule loads days with `{due}` gets no new run either.
+
         201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
         one task per sink. Either all of them are created, or none.
         """
@@ -218,7 +224,7 @@ class TaskSubmits:
         self._host.health.throttle.admit_submit()
         task_file = copy.deepcopy(call.task)  # the check changes it
         try:
-            specs = await self.build_checker().check_file_async(task_file, self.check_queues[None])
+            specs = await self._check_task_file(task_file, self.build_checker())
         except InvalidSpec as error:
             choice = self.plugin_nodes.choose_nodes(find_plugin_references(call.task))
             if choice is None:
@@ -242,15 +248,25 @@ class TaskSubmits:
     async def read_task_file(self, request: web.Request, own_tenant: str | None) -> list[CheckedSpec]:
         """Check the task file in a request, and return its tasks. Raises as `_forward_or_refuse` does."""
         body = await read_body(request)
-        checker = self.build_checker(own_tenant)
         async with self._forward_or_refuse(request, body):
-            return await checker.check_file_async(decode_task(request, body), self.check_queues[own_tenant])
+            return await self._check_task_file(decode_task(request, body), self.build_checker(own_tenant))
 
-    async def read_replacement(self, request: web.Request, own_tenant: str | None) -> CheckedSpec:
+    async def _check_task_file(self, task_file: Any, checker: SpecChecker) -> list[CheckedSpec]:
+        await self.build_default_modes(checker).add_mode(task_file)
+        return await checker.check_file_async(task_file, self.check_queues[checker.token_tenant])
+
+    def build_default_modes(self, checker: SpecChecker) -> DefaultModes:
+        return DefaultModes(checker, self.check_queues[checker.token_tenant], self._replicas)
+
+    async def read_replacement(self, request: web.Request, task: TaskRef, own_tenant: str | None) -> CheckedSpec:
         """Check the new spec of an existing task in a request. Raises as `_forward_or_refuse` does."""
         body = await read_body(request)
+        task_file = decode_task(request, body)
+        modes = self.build_default_modes(self.build_checker(own_tenant))
+        if modes.lacks_mode(task_file):
+            await modes.choose_mode(task_file, (await self._replicas.read_about(task, ReadTask)).spec)
         async with self._forward_or_refuse(request, body):
-            return await self.check_replacement(decode_task(request, body), own_tenant)
+            return await self.check_replacement(task_file, own_tenant)
 
     @contextlib.asynccontextmanager
     async def _forward_or_refuse(self, request: web.Request, body: bytes) -> AsyncIterator[None]:
@@ -290,7 +306,7 @@ class TaskSubmits:
         if delay_ms is not None:
             set_start_time(task_file, delay_ms)
         async with self._forward_or_refuse(request, body):
-            specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
+            specs = await self._check_task_file(task_file, checker)
         has_sinks = "sinks" in task_file
         if uses_shapes and not has_sinks:
             shapes.add_shape(body, specs[0])
@@ -699,12 +715,12 @@ class TaskCreator:
             submitted = msgspec.structs.replace(submitted, schedule=spec.schedule)
 
         deleted = reader.desired.deleted
-        if not deleted and strip_range(spec) != strip_range(submitted):
-            raise _build_other_spec_error(submission, spec, submitted)
+        if not (deleted or is_same_task(spec, submitted)):
+            raise _build_other_spec_error(submission, spec, align_defaults(submitted, spec))
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
             raise build_deleted_task_error(submission.name)
-        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=call.force)):
+        if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], self._registry, force=call.force)):
             return []
         return self._list_rerun_commands(reader, submission, submitted, call)
 
@@ -730,9 +746,11 @@ class TaskCreator:
         if submitted.sites is not None and not deleted and submitted.schedule != MANUAL:
             commands.append(CommandSites("run"))
         commands.append(start)
-        # Here the request only ends a cancel. The run is left to the upstream tasks, the sites or `collect run`.
-        if submitted.after or submitted.sites is not None or submitted.schedule == MANUAL:
+        # Here the request only ends a cancel. The run is left to upstream tasks, sites, schedule or `collect run`.
+        is_started_by_others = submitted.after or submitted.sites is not None or submitted.schedule == MANUAL
+        if is_started_by_others or (_has_scheduled_days(submitted, self._registry) and not call.force):
             commands.append(AbandonRun(start.run))
+        require_confirmation(list_repeated_days(reader, commands, self._registry), confirmed=call.confirmed)
         return commands
 
     def _list_losses(self, reader: TaskReader, submitted: TaskSpec, commands: list[Command]) -> list[Loss]:
@@ -837,14 +855,26 @@ def build_name_taken_error(name: str, *, several: bool) -> Refused:
     )
 
 
-def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
+def needs_no_run(spec: TaskSpec, state: str, registry: Registry, *, force: bool) -> bool:
     """Check whether a resubmitted task needs no new run, because it collects new data automatically.
 
     Neither does a deferred task that still waits for its run.
     """
     if spec.is_deferred and state in ("pending", "paused") and not force:
         return True
-    return spec.mode == "incremental" and not force and state not in TERMINAL
+    if force or state in TERMINAL:
+        return False
+    return spec.mode == "incremental" or _has_scheduled_days(spec, registry)
+
+
+def _has_scheduled_days(spec: TaskSpec, registry: Registry) -> bool:
+    """Check whether the schedule of a task loads each day. A run for the time of a submit would load one twice."""
+    return spec.is_periodic and loads_days(spec, registry)
+
+
+def is_same_task(stored: TaskSpec, submitted: TaskSpec) -> bool:
+    """Check whether a submit repeats the stored task of its name, and does not try to change it."""
+    return strip_range(stored) == strip_range(align_defaults(submitted, stored))
 
 
 def strip_range(spec: TaskSpec) -> dict[str, Any]:

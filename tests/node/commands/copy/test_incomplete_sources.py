@@ -25,6 +25,8 @@ from tests.plugins.shared.tables.stores import LakeStore
 from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
+NO_OVERLAP = ("--set", "incremental.lag=0")
+"""Lets a small table stand for a large one, whose older rows lie below the overlap."""
 ALL = list(range(1, 101))
 OTHER_SINKS = ["postgresql", "mariadb", "copy.duckdb", "mongodb"]
 BOTH_RUNS = pytest.mark.parametrize("job", [(*NIGHTLY, *DELETE), (*FULL, *DELETE)], ids=["nightly", "weekly"])
@@ -140,7 +142,7 @@ def test_the_weekly_run_holds_tables_that_are_published_together(postgresql: str
 def test_rows_that_return_are_reported_once(sink: str, on_delete: str, request: pytest.FixtureRequest) -> None:
     fill_shop()
     url, read_table = open_sink(sink, request)
-    job = ("shop.db", url, *NIGHTLY[2:], "--set", f"sink.on_delete={on_delete}")
+    job = ("shop.db", url, *NIGHTLY[2:], *NO_OVERLAP, "--set", f"sink.on_delete={on_delete}")
     run_night(*job)
     change("DELETE FROM t WHERE id <= 30")
     assert run_night(*job) == run_night(*job) == []
@@ -152,19 +154,37 @@ def test_rows_that_return_are_reported_once(sink: str, on_delete: str, request: 
     assert (run_night(*job, "--reload"), read_table("t")) == ([], ALL)
 
 
-def test_a_night_reports_the_return_of_rows_that_a_full_run_deleted() -> None:
+@pytest.mark.core
+def test_rows_that_return_to_the_overlap_are_copied_again():
     fill_shop()
     run_night(*NIGHTLY, *DELETE)
+    change("DELETE FROM t WHERE id <= 30")
+    run_night(*NIGHTLY, *DELETE)
+    restore_rows()
+    assert (run_night(*NIGHTLY, *DELETE), read_numbers()) == ([], ALL)
+
+
+def test_a_night_reports_the_return_of_rows_that_a_full_run_deleted() -> None:
+    fill_shop()
+    run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)
     change("DELETE FROM t WHERE id = 7")
     assert run_night(*FULL, *DELETE) == []
     restore_rows()
-    assert "--reload" in run_night(*NIGHTLY, *DELETE)[0]
+    assert "--reload" in run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)[0]
 
 
 def test_masked_keys_are_remembered_as_they_are_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEY", "a key that is long enough for a mask")
     fill_shop()
-    job = (*NIGHTLY, *DELETE, "--key", "id", "--set", build_transform(mask={"id": "hash"}, mask_key={"secret": "KEY"}))
+    job = (
+        *NIGHTLY,
+        *NO_OVERLAP,
+        *DELETE,
+        "--key",
+        "id",
+        "--set",
+        build_transform(mask={"id": "hash"}, mask_key={"secret": "KEY"}),
+    )
     run_night(*job)
     change("DELETE FROM t WHERE id = 7")
     run_night(*job)
@@ -188,15 +208,15 @@ def test_rows_that_others_removed_are_not_reported() -> None:
 
 def test_deleted_keys_are_forgotten_after_some_weeks() -> None:
     fill_shop()
-    run_night(*NIGHTLY, *DELETE)
+    run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)
     change("DELETE FROM t WHERE id = 7")
-    run_night(*NIGHTLY, *DELETE)
+    run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)
     today = int(time.time() // 86_400)
     for day in (today - 1, today):  # midnight may have passed
         renamed = f"""'"{day}":', '"{day - DELETED_KEY_DAYS - 1}":'"""
         change(f"UPDATE _collect_identities SET identity = replace(identity, {renamed})", "copy.db")
     restore_rows()
-    assert run_night(*NIGHTLY, *DELETE) == []
+    assert run_night(*NIGHTLY, *NO_OVERLAP, *DELETE) == []
 
 
 @pytest.mark.costly
@@ -204,11 +224,11 @@ def test_a_large_delete_is_remembered_by_a_sample() -> None:
     create_shop(ids=range(1, 2))
     numbers = "WITH RECURSIVE s(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM s WHERE i < 250000) SELECT i, i FROM s"
     change(f"INSERT INTO t {numbers}")
-    run_night(*NIGHTLY, *DELETE)
+    run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)
     change("DELETE FROM t WHERE id <= 120000")
-    assert run_night(*NIGHTLY, *DELETE) == []
+    assert run_night(*NIGHTLY, *NO_OVERLAP, *DELETE) == []
     change("INSERT INTO t SELECT id - 120000, 0 FROM t WHERE id <= 120100")
-    assert "--reload" in run_night(*NIGHTLY, *DELETE)[0]
+    assert "--reload" in run_night(*NIGHTLY, *NO_OVERLAP, *DELETE)[0]
 
 
 def open_lake(name: str) -> tuple[str, Callable[[], list[int]]]:
