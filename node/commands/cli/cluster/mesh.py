@@ -24,7 +24,6 @@ from node.commands.cli.cluster.conflicts import (
     print_dismissed,
     print_newest_conflicts,
 )
-from node.commands.cli.cluster.earlier_warnings import fetch_affected_tasks
 from node.commands.cli.session import (
     DEFAULT_ENDPOINT,
     SLOW_NODE_REMEDY,
@@ -238,6 +237,8 @@ def diagnose_mesh(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDP
 
 
 async def _fetch_diagnoses(client: AsyncClient) -> list[Diagnosis]:
+    from node.commands.cli.cluster.earlier_warnings import fetch_affected_tasks  # it imports the checks of tasks
+
     try:
         health = (await client.get_cluster()).health
     except Unreachable as error:
