@@ -143,7 +143,8 @@ class Copy:
         positions = self.select_state("positions", "target, run, shard, records, high, published")
         for target, run, shard, records, high, status in positions:
             if run in ("", MARKS_RUN):
-                state[f"{run} {shard} of {target}"] = (records, json.loads(high), status)
+                timeless = re.sub(r"(settles_at\W+)\d+", r"\g<1>0", high)  # the two copies run one after the other
+                state[f"{run} {shard} of {target}"] = (records, json.loads(timeless), status)
             elif records:
                 name = f"records of {target} in {run} with status {status}"
                 state[name] = state.get(name, 0) + records

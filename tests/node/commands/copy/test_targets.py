@@ -124,6 +124,7 @@ def test_a_refresh_asks_and_applies_once() -> None:
 def test_one_target_is_copied_reloaded_and_refreshed_alone(tables: tuple[str, ...]) -> None:
     Path("list.csv").write_text("id\na\nb\nbroken\n")
     arguments = (SHOPS, "all.db", *tables, "--targets", "list.csv", "--incremental", "id")
+    arguments += ("--set", "incremental.lag=0")  # only a reload then finds a row below the cursor
     read_result(*arguments, code=3)
     for shop in "ab":
         query_sqlite(Path(f"shops/{shop}.db"), "DELETE FROM t; INSERT INTO t VALUES (0), (7)")

@@ -121,6 +121,7 @@ async def test_a_changed_address_stops_a_target_until_it_is_refreshed(shops: Sho
 @pytest.mark.costly
 async def test_a_moved_target_is_reloaded_once_and_keeps_its_rows(shops: Shops) -> None:
     shops.spec |= INCREMENTAL
+    shops.spec["incremental"] = shops.spec["incremental"] | {"lag": 0}  # only a reload finds a row below the cursor
     await shops.run()
     shops.write_list("b", a="moved")
     for key in (3, 2):
