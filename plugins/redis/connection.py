@@ -34,6 +34,7 @@ URL_OPTIONS = frozenset({
 SOCKET_TIMEOUT = 30.0
 """Seconds to wait for any response from the server."""
 BASE64_PREFIX = b"base64:"
+_PIPELINE_ERROR = re.compile(r"Command # \d+ \(.*\) of pipeline caused error: (?P<reason>.*)", re.DOTALL)
 _UNAVAILABLE = re.compile(r"\b(BUSY|MASTERDOWN|MISCONF|NOREPLICAS|READONLY|UNBLOCKED) ")
 """Temporary states for which the driver has no class, or which another error quotes."""
 
@@ -181,9 +182,16 @@ def _split_login(url: str) -> tuple[str, str]:
     return user, server
 
 
+def _remove_failed_command(error: Exception) -> None:
+    """Keep the values of a record out of an error. The driver quotes the failed command of a pipeline."""
+    if pipelined := _PIPELINE_ERROR.match(str(error)):
+        error.args = (pipelined["reason"],)
+
+
 def _translate_error(error: Exception, options: RedisOptions) -> CollectError:
     from redis import exceptions as errors
 
+    _remove_failed_command(error)
     user, server = _split_login(options.url)
     if (untrusted := explain_certificate_error(server, error)) is not None:
         return untrusted

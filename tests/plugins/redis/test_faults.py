@@ -340,8 +340,9 @@ async def test_a_refused_write_leaves_no_checkpoint(server: Server, kind: str) -
     for refusal in refusals:
         server.client.flushall()
         refuse_writes(server, refusal)
-        with pytest.raises(CollectError):
+        with pytest.raises(CollectError) as caught:
             await commit_batches(server.url, [Batch("", ROWS, None, 1)], **target)
+        assert "Command #" not in str(caught.value), "the driver quotes the values of the failed command"
         accept_writes(server)
         await commit_batches(server.url, [Batch("", ROWS, None, 1)], **target)
         assert read_rows(server.client, kind, "orders") == ROWS, refusal
