@@ -774,6 +774,8 @@ class Sink(Plugin[OptionsT]):
     removes_rows: ClassVar[bool] = False
     """Internal. In mode "upsert" it deletes the rows of a batch that `removes`, or marks them if `on_delete` is
     "soft_delete". If its table has rows from elsewhere, it calls `tables.report_kept_removals` instead."""
+    keeps_mixed_types: ClassVar[bool] = False
+    """Internal. It is `typed`, but stores values of several types in one field as they are."""
     stream_options: ClassVar[tuple[str, ...]] = ()
     """Internal. The options in which the sink itself replaces `{stream}` by `Batch.stream`, if the node cannot."""
 

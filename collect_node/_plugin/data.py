@@ -428,6 +428,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. When the last result of a full run was made, in seconds since 1970; 0 if there is none."""
     needs_order: bool = False
     all_sinks_upsert: bool = False
+    has_typed_key: bool = False
+    """Internal. Whether a sink upserts by columns that each have one type, so that `1` and `"1"` are one key."""
     generation: int = 0
 
 

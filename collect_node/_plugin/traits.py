@@ -32,6 +32,7 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stages_runs: bool = False
     separates_streams: bool = False
     separates_sites: bool = False
+    keeps_mixed_types: bool = False
     stream_options: tuple[str, ...] = ()
 
     @staticmethod
@@ -52,6 +53,7 @@ class SinkTraits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             stages_runs=sink.stages_runs,
             separates_streams=sink.separates_streams,
             separates_sites=sink.separates_sites,
+            keeps_mixed_types=sink.keeps_mixed_types,
             stream_options=sink.stream_options,
         )
 

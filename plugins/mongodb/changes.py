@@ -16,8 +16,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any
 
-from bson.raw_bson import RawBSONDocument
-
 from collect_node._data.types import TEXT
 from collect_node._plugin.changes import ChangeContext, ChangePosition, ChangePreview
 from collect_node._plugin.options import Idle, InvalidOption, about
@@ -41,7 +39,7 @@ from plugins.mongodb.events import (
     parse_event,
     to_timestamp,
 )
-from plugins.mongodb.mixed_ids import has_twin_id
+from plugins.mongodb.mixed_ids import describe_twin_ids, has_twin_id, list_ids
 from plugins.mongodb.queries import get_comparison_type
 from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.source import FIRST_BATCH_SIZE, describe_collection, find_max_id, find_split_points
@@ -337,15 +335,11 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
 
     async def _report_twin_ids(self, table: str, documents: Sequence[bytes]) -> None:
         """Raise Doubt if a document of a page would share its row with another document."""
-        ids = [RawBSONDocument(document, RAW_OPTIONS)["_id"] for document in documents]
+        ids = [value for value in list_ids(b"".join(documents)) if not isinstance(value, str)]
         with translate_mongo_errors(self.options):
-            has_twin = await has_twin_id(self._database[table], [value for value in ids if not isinstance(value, str)])
+            has_twin = await has_twin_id(self._database[table], ids)
         if has_twin:
-            problem = (
-                f'collection {table} has _id values of several types with the same text, such as 1 and "1", whose '
-                "documents would share one row"
-            )
-            self.context.report(KEY_COLLISION.attach(problem, "give one of these documents another _id"))
+            self.context.report(describe_twin_ids(table))
 
     def _check_new_id(self, event: LogEvent) -> list[Event]:
         """Return a `Reload` if an insert gives the key of an SQL mirror another type.

@@ -21,7 +21,7 @@ from plugins.mongodb.queries import MongoFilter, match_range_superset, match_up_
 from plugins.mongodb.secondaries import Reader
 from plugins.mongodb.values import decode_documents
 from plugins.shared.reading import future
-from plugins.shared.reading.boundary import BoundaryRows, KeyGroup, find_future_limit
+from plugins.shared.reading.boundary import BoundaryRows, KeyFilter, KeyGroup, find_future_limit
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import CursorRow, Window
 
@@ -66,7 +66,7 @@ class WindowFilter:
         self._since = since
         self._is_future = ordering.build_cursor_filter(window.max_time, inclusive=True)
         self._is_above = ordering.build_cursor_filter(window.bound, inclusive=window.below)
-        self._has_key = None if window.group is None else window.group.build_key_filter()
+        self._has_key = None if window.group is None else KeyFilter(window.group).has_row
 
     def filter_batch(self, batch: Batch) -> None:
         """Keep the documents up to the bound. Those from the future stay only if the sinks have keys."""

@@ -1,4 +1,4 @@
-"""Finds documents that would share one row of a mirror, which stores `_id` values of several types as text."""
+"""Finds documents that would share one row of a table, which stores `_id` values of several types as text."""
 
 import contextlib
 import uuid
@@ -9,6 +9,8 @@ import bson
 
 from collect_node._data.types import TEXT
 from collect_node._data.values import convert_value
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import KEY_COLLISION
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.mongodb.values import RAW_OPTIONS, decode_documents
@@ -19,6 +21,27 @@ _PARSERS: Sequence[Callable[[str], Any]] = (
     float,
     lambda text: bson.Binary.from_uuid(uuid.UUID(text)),
 )
+
+
+async def has_mixed_ids(collection: Collection) -> bool:
+    """Check whether some `_id` values are texts, and others of a type that a text may spell."""
+    raw = collection.with_options(RAW_OPTIONS)
+    for types in (["string"], ["number", "objectId", "binData"]):
+        if await raw.find_one({"_id": {"$type": types}}, {"_id": 1}) is None:
+            return False
+    return True
+
+
+def list_ids(page: bytes) -> list[Any]:
+    return [document["_id"] for document in bson.decode_all(page, RAW_OPTIONS)]
+
+
+def describe_twin_ids(collection: str) -> NoticeText:
+    problem = (
+        f'collection {collection} has _id values of several types with the same text, such as 1 and "1", whose '
+        "documents would share one row"
+    )
+    return KEY_COLLISION.attach(problem, "give one of these documents another _id")
 
 
 async def has_twin_id(collection: Collection, ids: Sequence[Any]) -> bool:
@@ -43,6 +66,6 @@ def _list_twins(value: Any) -> list[Any]:
 
 
 def _spell_id(value: Any) -> list[str]:
-    """Return the text that a mirror stores for an `_id`, or nothing if its document would be rejected."""
+    """Return the text that a table stores for an `_id`, or nothing if its document would be rejected."""
     records, _ = decode_documents(bson.encode({"_id": value}, codec_options=RAW_OPTIONS), TYPED_OPTIONS)
     return [convert_value(record["_id"], TEXT) for record in records]

@@ -154,6 +154,7 @@ class MongoSink(
     defining_options = frozenset({"url", "collection", "types", "on_delete"})
     modes = frozenset({"upsert", "append", "replace"})
     typed = stages_runs = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
+    keeps_mixed_types = True
     commits_plans = False
 
     @staticmethod

@@ -47,6 +47,7 @@ from plugins.mongodb.incremental import (
     find_present_maximum,
     read_window,
 )
+from plugins.mongodb.mixed_ids import describe_twin_ids, has_mixed_ids, has_twin_id, list_ids
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.secondaries import CURRENT, Reader, choose_start_time, may_read_secondary, open_reader
 from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
@@ -233,7 +234,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         if since.keyed:
             return [msgspec.structs.replace(window, horizon=horizon, left_out=0, start=start)]
 
-        if doubt := find_restore_doubt(since, top, last, collection.name):
+        if doubt := find_restore_doubt(since, top, last, collection.name, self.context.refresh):
             self.context.report(doubt)
         window.left_out = await self._count_left_out(reader, request, since)
         documents = BoundaryRows(
@@ -243,7 +244,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         boundary = plan_boundary(since, documents, last)
         if boundary.state != last:
             self.source_state[collection.name] = msgspec.to_builtins(boundary.state)
-        if loss := boundary.describe_loss(collection.name, since.field):
+        if loss := boundary.describe_loss(collection.name, since.field, self.context.refresh):
             self.context.report(loss)
         ordinary = msgspec.structs.replace(
             window, bound=boundary.end, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
@@ -368,7 +369,11 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
+            may_share_rows = context.request.has_typed_key and await has_mixed_ids(collection)
             async for page, last in read_pages(reader, build_filter, low, context):
+                if may_share_rows and await has_twin_id(collection, list_ids(page)):
+                    self.context.report(describe_twin_ids(collection.name))
+                    may_share_rows = False  # the doubt is dismissed
                 end = to_position(last["_id"])
                 yield decoder.build_batch(page, last, position, end)
                 position = end

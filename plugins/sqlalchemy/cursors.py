@@ -20,7 +20,14 @@ from collect_node._data.values import convert_value, to_json_value
 from collect_node.plugin import Batch, Permanent, Position, Record, Rejected, Schema, Since
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.shared.reading import future
-from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.shared.reading.boundary import (
+    BoundaryPlan,
+    BoundaryRows,
+    BoundaryState,
+    KeyFilter,
+    KeyGroup,
+    plan_boundary,
+)
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import CursorRow, Window
 from plugins.shared.reading.snapshots import hash_columns
@@ -165,11 +172,7 @@ class TableCursor:
         keyless = not self._schema.key
         tests = [
             # A group without a value holds the rows that have no usable cursor value.
-            (
-                group,
-                group.value is not None and group.build_value_filter(since),
-                group.build_key_filter(keyless=keyless),
-            )
+            (group, group.value is not None and group.build_value_filter(since), KeyFilter(group, keyless=keyless))
             for group in window.groups
         ]
 
@@ -177,15 +180,19 @@ class TableCursor:
             value = self._get_usable_value(record, window.max_time)
             if value is None:
                 is_wanted = since.keyed or not window.knows_unusable
-                groups = [(group, has_key) for group, has_value, has_key in tests if not has_value]
+                groups = [(group, keys) for group, has_value, keys in tests if not has_value]
             else:
                 is_wanted = is_new(value) and (since.keyed or not is_past_end(value))
-                groups = [(group, has_key) for group, has_value, has_key in tests if has_value and has_value(value)]
+                groups = [(group, keys) for group, has_value, keys in tests if has_value and has_value(value)]
 
             # A row at the boundary is also collected if one of its groups names its key.
             key = identify(record) if groups else None
-            if is_wanted or any(has_key(group.identify_row(key, value), value) for group, has_key in groups):
+            answers = [keys.has_row(group.identify_row(key, value), value) for group, keys in groups]
+            if is_wanted or any(answers):
                 yield record
+
+        for _, _, keys in tests:
+            keys.require_stable_rows(self._table.name)
 
     def complete_batch(self, batch: Batch, end: Position) -> Batch:
         """Set the cursor. Reject the rows without a usable value, if they are too many to remember."""

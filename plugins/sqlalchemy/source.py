@@ -107,11 +107,11 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
             return cursor.plan_window(highest, max_time, last, run_search(search, cursor.read_window))
 
         end, boundary = await self._db.run(plan_window)
-        if doubt := find_restore_doubt(since, self.highest_cursor, last, name):
+        if doubt := find_restore_doubt(since, self.highest_cursor, last, name, self.context.refresh):
             self.context.report(doubt)
         if boundary.state != last:
             self.source_state[name] = msgspec.to_builtins(boundary.state)
-        if loss := boundary.describe_loss(name, since.field):
+        if loss := boundary.describe_loss(name, since.field, self.context.refresh):
             self.context.report(loss)
         return [ShardPlan(key="0", end=end, restarts=True, columns=columns)]
 

@@ -1,6 +1,7 @@
 """Creates and initializes the plugins that a task names, with their options and their context."""
 
 import functools
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
@@ -630,6 +631,7 @@ class JobPlugins:
             generation=job.generation,
             needs_order=bool(self.info.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),
+            has_typed_key=any(sink.typed and not sink.keeps_mixed_types for sink in itertools.compress(sinks, upserts)),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position) -> CollectContext:

@@ -13,7 +13,8 @@ its cursor value, so each new version of it is collected. If there are too many,
 because a row that leaves the overlap would hide a late one in a count.
 
 In a source without a key, a digest of all values stands in for it, so an edited row looks new. But if no other row has
-its cursor value, that value identifies it too. Such a row is therefore also noted as `[value]`, its *mark*.
+its cursor value, that value identifies it too. Such a row is therefore also noted as `[value]`, its *mark*. The
+other rows are noted by their value and a running number, their *rank*, which counts once the columns have changed.
 
 If the upper bound lies ahead of the source's clock, new rows will appear below it. The overlap then reaches down to the
 present value, until the clock has passed the cursor; see `plugins.shared.reading.future`.
@@ -119,17 +120,34 @@ class KeyGroup(msgspec.Struct, omit_defaults=True):
         """Return what `keys` holds for a row with this key and cursor value."""
         return key if self.low is None else [key, ordering.to_canonical(to_json_value(value))]
 
-    def build_key_filter(self, *, keyless: bool = False) -> Callable[[Position, Any], bool]:
-        """Return a function that tells by its key and its cursor value whether a row belongs to the group."""
-        excluded = _build_membership_test(self.without)
-        included = None if self.keys is None else _build_membership_test(self.keys)
-        has_marks = keyless and self.low is not None
 
-        def has_row(key: Position, value: Any) -> bool:
-            is_included = included is None or included(key) or (has_marks and included(_mark_value(value)))
-            return is_included and not excluded(key)
+class KeyFilter:
+    """Tells by its key and its cursor value whether a row belongs to a group."""
 
-        return has_row
+    def __init__(self, group: KeyGroup, *, keyless: bool = False) -> None:
+        self._is_excluded = _build_membership_test(group.without)
+        self._is_included = None if group.keys is None else _build_membership_test(group.keys)
+        self._has_marks = keyless and group.low is not None
+        self._needs_stable_rows = keyless and group.value is not None and group.above_cursor is not False
+        self._has_known_row = False
+        self._has_unknown_row = False
+
+    def has_row(self, key: Position, value: Any) -> bool:
+        if self._is_included is None or self._is_included(key):
+            self._has_known_row = True
+        elif not (self._has_marks and self._is_included(_mark_value(value))):
+            self._has_unknown_row = True
+            return False
+        return not self._is_excluded(key)
+
+    def require_stable_rows(self, source: str) -> None:
+        """After all rows of a view or query, raise Permanent if none of its newest ones was as the plan has noted."""
+        if self._needs_stable_rows and self._has_unknown_row and not self._has_known_row:
+            raise Permanent(
+                f"{source}: has no key, and its rows change from one read to the next, as with a column that holds "
+                "now(). So new rows cannot be told from copied ones; give it a key, or leave that column out",
+                code="key",
+            )
 
 
 class KeyList(msgspec.Struct):
@@ -158,6 +176,14 @@ class KeyList(msgspec.Struct):
         """Return the mark of each key, or None for a key whose cursor value other rows have too."""
         counts = Counter(self.values)
         return [_mark_value(value) if counts[value] == 1 else None for value in self.values]
+
+    def list_ranks(self) -> list[Position]:
+        counts = Counter[Any]()
+        ranks = []
+        for value in self.values:
+            counts[value] += 1
+            ranks.append(_rank_value(value, counts[value]))
+        return ranks
 
 
 class BoundaryRows:
@@ -261,7 +287,8 @@ class BoundaryRows:
         if self.columns:
             # The bound gets no mark. A new row may get that value before the run reads it.
             unsafe = (None, _mark_value(self.bound_group.value))
-            keys = [*keys, *(mark for mark in rows.list_marks() if mark not in unsafe)]
+            pairs = zip(rows.list_marks(), rows.list_ranks(), strict=True)
+            keys = [*keys, *(rank if mark in unsafe else mark for mark, rank in pairs)]
         return "".join(map(_hash_key, keys))
 
     def apply_marks(self, noted: Keys) -> None:
@@ -271,6 +298,19 @@ class BoundaryRows:
             is_noted = _build_membership_test(noted)
             pairs = zip(rows.keys, rows.list_marks(), strict=True)
             rows.keys = [key if mark is None or is_noted(key) else mark for key, mark in pairs]
+
+    def apply_ranks(self, noted: Keys) -> bool:
+        """Identify the rows of the last overlap by their cursor values alone. Returns False if these were not noted.
+
+        A row with a noted value counts as collected. If there are more such rows than before, the run has a gap.
+        """
+        is_noted = _build_membership_test(noted)
+        if not (self.cursor_group.low is not None and is_noted(_rank_value(self.cursor_group.value, 1))):
+            return False
+        rows = self.at_cursor
+        pairs = zip(rows.keys, rows.values, strict=True)
+        rows.keys = [next(filter(is_noted, (_mark_value(value), _rank_value(value, 1))), key) for key, value in pairs]
+        return True
 
 
 class BoundaryPlan(NamedTuple):
@@ -294,21 +334,21 @@ class BoundaryPlan(NamedTuple):
         """The value at which the other shards end."""
         return self.state.low if self.covers_bound and self.state.low is not None else self.state.value
 
-    def describe_loss(self, source: str, field: str) -> NoticeText | None:
+    def describe_loss(self, source: str, field: str, refresh: Rerun) -> NoticeText | None:
         """Return the gap of the table or collection `source`, or None if no row can be missing."""
         gap = replace(BOUNDARY_ROWS, table=source)
         if self.overflowed:
             return gap.attach(
                 f"late rows may be missing from the copy. More than {MAX_DIGESTS:,} rows had a {field!r} within lag of "
                 "the cursor or in the future, which is too many to remember, and these rows have changed",
-                ("shorten lag or give every sink a key, then ", Rerun()),
+                ("shorten lag or give every sink a key, then ", refresh),
             )
         if not self.unidentified:
             return None
         return gap.attach(
             f"{format_count(self.unidentified, 'new row')} may be missing from the copy. They have the same {field!r} "
             "as rows that were already collected, and their keys are not unique or too many to remember",
-            ("give every sink a key, or use a more precise cursor field, then ", Rerun()),
+            ("give every sink a key, or use a more precise cursor field, then ", refresh),
         )
 
 
@@ -332,12 +372,11 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
         checksum=None if low is None else rows.at_bound.checksum,
         columns=rows.columns,
     )
-    if last_state.columns not in (
-        "",
-        rows.columns,
-    ):  # all rows have other keys now, so only their number can be compared
+    # After a change of the columns all rows have other keys. Without ranks, only their number can be compared.
+    if last_state.columns == rows.columns or not (last_state.columns or last_state.low is not None):
+        rows.apply_marks(last_state.ties or "")
+    elif not rows.apply_ranks(last_state.ties or ""):
         last_state = replace(last_state, ties=None, checksum=None)
-    rows.apply_marks(last_state.ties or "")
     groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
     if rows.is_at_rest:
         _keep_vanished_rows(state, last_state)
@@ -363,7 +402,9 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
     return BoundaryPlan(state, groups, unidentified, overflowed)
 
 
-def find_restore_doubt(since: Since, highest: Any, last_state: BoundaryState, source: str) -> NoticeText | None:
+def find_restore_doubt(
+    since: Since, highest: Any, last_state: BoundaryState, source: str, refresh: Rerun
+) -> NoticeText | None:
     """Return a doubt if all rows of the last overlap are gone, and new rows may have taken lower numbers.
 
     No note tells these from collected rows. A time needs no such doubt, because it does not go back with its source.
@@ -374,7 +415,7 @@ def find_restore_doubt(since: Since, highest: Any, last_state: BoundaryState, so
     return replace(RESTORED_SOURCE, table=source).attach(
         f"the source seems to be restored from a backup: its newest rows are gone, and its highest {since.field!r} is "
         "far below the cursor",
-        ("save the rows that only the copy has. To take those of the source, ", Rerun()),
+        ("save the rows that only the copy has. To take those of the source, ", refresh),
     )
 
 
@@ -423,6 +464,10 @@ def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
 
 def _mark_value(value: Any) -> Position:
     return [ordering.to_canonical(to_json_value(value))]
+
+
+def _rank_value(value: Any, number: int) -> Position:
+    return ["rank", *_mark_value(value), number]
 
 
 def _group_new_rows(group: KeyGroup, rows: KeyList, collected: Keys, all_keys: Keys | None) -> list[KeyGroup]:

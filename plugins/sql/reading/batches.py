@@ -66,6 +66,8 @@ class BatchReader(msgspec.Struct, frozen=True):
                 yield batch
                 position = last
 
+        if context.resume is None:
+            self._require_stable_rows(row_filter)
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             yield Batch(self.stream, [], None, None, schema=self.schema)
 
@@ -85,7 +87,12 @@ class BatchReader(msgspec.Struct, frozen=True):
         if context.accepts_columns and not context.accepts_encoding and _fill_columns(batch, rows, page, row_filter):
             return batch
         _fill_records(batch, rows, page, row_filter)
+        self._require_stable_rows(row_filter)
         return None if batch.rejected else batch
+
+    def _require_stable_rows(self, row_filter: RowFilter | None) -> None:
+        if row_filter is not None and row_filter.keys is not None:
+            row_filter.keys.require_stable_rows(self.relation.name)
 
 
 def _fill_records(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> None:

@@ -118,13 +118,14 @@ class IncrementalPlanner:
     async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
         """Return the shards of one table. `splits`: cut many rows into ranges of the key."""
         last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
-        if not bound.is_held and (doubt := find_restore_doubt(self.since, bound.present, last, table.name)):
+        refresh = self.plugin.refresh
+        if not bound.is_held and (doubt := find_restore_doubt(self.since, bound.present, last, table.name, refresh)):
             self.plugin.report(doubt)
         plans, boundary = await plan_incremental_shards(
             self.db, table, self.request, bound, last, late_start=self._late_starts.get(table.name), splits=splits
         )
         if boundary.state != last:
             self.source_state[table.name] = msgspec.to_builtins(boundary.state)
-        if loss := boundary.describe_loss(table.name, self.since.field):
+        if loss := boundary.describe_loss(table.name, self.since.field, refresh):
             self.plugin.report(loss)
         return plans

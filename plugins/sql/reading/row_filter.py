@@ -19,7 +19,7 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node.plugin import CollectContext, Dropped, Permanent, Position, Record, Rejected
-from plugins.shared.reading.boundary import KeyGroup
+from plugins.shared.reading.boundary import KeyFilter, KeyGroup
 from plugins.sql.database import PLACEHOLDER, TIME_KINDS, Column, Database, SqlCondition, join_or
 
 MIN_CURSOR_TIME = "0001-01-01"
@@ -122,7 +122,12 @@ class FilterResult(NamedTuple):
 
 
 class RowFilter:
-    """Filters the rows that the database cannot filter. `native`: the field's column, if the database compared it."""
+    """Filters the rows that the database cannot filter. `native`: the field's column, if the database compared it.
+
+    `keys`: the filter that the scan of a `KeyGroup` applies first.
+    """
+
+    keys: KeyFilter | None = None
 
     def __init__(self, context: CollectContext, native: Column | None, span: ShardSpan) -> None:
         request = context.request

@@ -23,7 +23,14 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Position, ShardPlan
-from plugins.shared.reading.boundary import BoundaryPlan, BoundaryRows, BoundaryState, KeyGroup, plan_boundary
+from plugins.shared.reading.boundary import (
+    BoundaryPlan,
+    BoundaryRows,
+    BoundaryState,
+    KeyFilter,
+    KeyGroup,
+    plan_boundary,
+)
 from plugins.shared.reading.overlap import move_cursor_to
 from plugins.shared.reading.selection import slice_range
 from plugins.shared.reading.snapshots import hash_columns
@@ -258,7 +265,8 @@ def prepare_scan(
     group = span.group
     if group is not None:
         where = narrow_to_group(db, relation, column, group, span.max_time)
-        keep = _build_group_filter(relation, column, group)
+        row_filter.keys = KeyFilter(group, keyless=relation.keyless)
+        keep = _build_group_filter(relation, column, group, row_filter.keys)
         return KeysetScan(db, relation, relation.order, where, keep), None, row_filter
 
     field_order = [replace(db.reader.build_sort_key(column), nullable=False)] if span.by == "field" else []
@@ -268,8 +276,9 @@ def prepare_scan(
     return scan, span.to, None if needs_no_filter else row_filter
 
 
-def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> Callable[[Position, Row], bool]:
-    is_member = group.build_key_filter(keyless=relation.keyless)
+def _build_group_filter(
+    relation: Relation, column: Column, group: KeyGroup, keys: KeyFilter
+) -> Callable[[Position, Row], bool]:
     number_row = _build_numbering()
     index = list(relation.columns).index(column.name)
 
@@ -278,7 +287,7 @@ def _build_group_filter(relation: Relation, column: Column, group: KeyGroup) -> 
         if value is not None:
             value = value if column.to_json is None else column.to_json(value)
             key = group.identify_row(key, value)
-        return is_member(number_row(key) if relation.keyless else key, value)
+        return keys.has_row(number_row(key) if relation.keyless else key, value)
 
     return is_in_group
 

@@ -11,7 +11,7 @@ from pymongo import MongoClient
 
 from node.commands.cli.app import run_command
 from plugins.sql.reading.scan import FIRST_ROWS
-from tests.node.commands.copy.conftest import read_result, run_copy
+from tests.node.commands.copy.conftest import read_error, read_result, run_copy
 from tests.plugins.databases import ScratchDatabase, query_sqlite
 
 
@@ -75,6 +75,22 @@ def test_rare_texts_among_the_numbers_of_a_collection_arrive(mongodb: str) -> No
         client.get_default_database().t.insert_many({"_id": key, "age": age} for key, age in enumerate(ages))
     read_result(url, "b.db")
     assert query_sqlite(Path("b.db"), "SELECT age FROM t ORDER BY _id") == [(str(age),) for age in ages]
+
+
+@pytest.mark.slow
+def test_ids_with_the_same_text_never_share_a_row(mongodb: str) -> None:
+    url, other = (f"{mongodb}/{uuid.uuid4().hex}?directConnection=true" for _ in range(2))
+    upsert = ("--table", "t", "--incremental", "at")
+    with MongoClient[dict[str, Any]](url) as client:
+        client.get_default_database().t.insert_many([{"_id": 20, "at": 1}, {"_id": "21", "at": 2}])
+        read_result(url, "b.db", *upsert)
+        client.get_default_database().t.insert_one({"_id": "20", "at": 3})
+
+    assert "expect.dismiss=key-collision" in read_error(url, "b.db", *upsert)[1]
+    assert query_sqlite(Path("b.db"), "SELECT _id, at FROM t ORDER BY at") == [("20", 1), ("21", 2)]
+    read_result(url, other, *upsert)
+    with MongoClient[dict[str, Any]](other) as client:
+        assert client.get_default_database().t.count_documents({}) == 3
 
 
 @pytest.mark.slow

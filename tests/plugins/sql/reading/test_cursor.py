@@ -499,6 +499,47 @@ async def test_an_edited_row_without_a_key_is_not_taken_for_a_late_one(task):
     assert not task.alerts
 
 
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("change", ["ADD other int DEFAULT 5", "ADD PRIMARY KEY (id)"])
+async def test_a_late_row_is_collected_when_the_keys_of_all_rows_change(task, change):
+    task.run("CREATE TABLE t (id int, at int)", f"{INSERT} (1, 1), (3, 3), (4, 3), (9, 9)")
+    assert await task.collect() == [1, 3, 4, 9]
+
+    task.run(f"ALTER TABLE t {change}", f"{INSERT} (2, 2), (10, 10)")
+    assert (await task.collect(), await task.collect(), task.alerts) == ([2, 10], [], [])
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_late_row_that_cannot_be_told_from_old_ones_is_a_gap(task):
+    task.run("CREATE TABLE t (id int, at int)", f"{INSERT} (1, 1), (9, 9)")
+    await task.collect()
+
+    task.run("ALTER TABLE t ADD other int DEFAULT 5", f"{INSERT} (2, 1)")
+    assert await task.collect() == []
+    assert "1 new row may be missing" in task.alerts[0]
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_no_row_is_appended_again_when_the_primary_key_is_dropped(task):
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 1), (9, 9)")
+    await task.collect()
+
+    task.run("ALTER TABLE t DROP CONSTRAINT t_pkey", f"{INSERT} (10, 10)")
+    assert (await task.collect(), task.alerts) == ([10], [])
+
+
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+async def test_a_view_whose_rows_change_with_each_read_is_refused(task):
+    task.may_leave_group = True
+    task.run("CREATE TABLE u (id int, at int)", "INSERT INTO u VALUES (1, 1), (2, 2)")
+    task.run("CREATE VIEW t AS SELECT id, at FROM u WHERE random() <> 2")
+    assert await task.collect() == [1, 2]
+
+    task.run("DROP VIEW t", "CREATE VIEW t AS SELECT id, at, random() AS n FROM u", "INSERT INTO u VALUES (3, 3)")
+    with pytest.raises(Permanent, match="change from one read to the next"):
+        await task.collect()
+
+
 @pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
 async def test_the_rows_of_a_rebuilt_table_are_not_appended_again(task):
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)", f"{INSERT} (1, 1), (2, 2), (5, 5)")
