@@ -73,7 +73,7 @@ LOST_DEFINITIONS = _define_doubt("lost-definitions", "the grants or the triggers
 BYPASSED_VIEWS = _define_doubt("bypassed-views", "the materialized views of a table would not get its new rows")
 LOST_DIGITS = _define_doubt("lost-digits", "times have more digits than can be copied")
 REPEATED_RUN = _define_doubt("repeated-run", "the rows of an interrupted run are stored again")
-RESTORED_SOURCE = _define_doubt("restored-source", "the source seems to be restored, and contradicts its copy")
+RESTORED_SOURCE = _define_doubt("restored-source", "the source seems to be restored; save what only the copy has")
 
 LOST_MESSAGES = _define_gap("lost-messages", "the source has deleted messages before they were read")
 LOST_ROWS = _define_gap("lost-rows", "the copy has lost rows that earlier runs have written")
@@ -84,7 +84,7 @@ STALE_ROWS = _define_gap("stale-rows", "after a full refresh, the copy keeps row
 BOUNDARY_ROWS = _define_gap("boundary-rows", "too many rows have the highest cursor value to tell new ones from them")
 RETURNED_ROWS = _define_gap("returned-rows", "rows that on_delete has removed are back in the source, but not copied")
 CHANGED_BY_TRIGGER = _define_gap("changed-by-trigger", "a trigger has changed the rows of the copy")
-UNFILLED_COLUMNS = _define_gap("unfilled-columns", "new columns of the source are NULL in the rows copied before")
+UNFILLED_COLUMNS = _define_gap("unfilled-columns", "new columns are NULL in earlier rows, until a reload")
 UNCOMMITTED_CHANGES = _define_gap("uncommitted-changes", "the last changes of a run are not in its table yet")
 
 

@@ -5,8 +5,10 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
+from collect_node._plugin.faults import Fault
+from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node.plugin import Since
-from node.core.protocol.jobs import Job, TaskPast
+from node.core.protocol.jobs import RESTORED_HINT, Job, TaskPast
 from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key, split_shard_key
 
 
@@ -21,8 +23,10 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
     schema = json.decode(stream.schema) if stream.schema else None
     since = None if stream.since is None else Since(stream.cursor_field, *stream.since)
     cursor = stream.cursor if stream.cursor_field else None
+    is_restored = cursor is not None and is_restore_fault(state.plan.fault)
     return replace(
         job,
+        hints={**job.hints, RESTORED_HINT: True} if is_restored else job.hints,
         stream=replace(stream, source_state={}, schema=""),
         schema=schema,
         stream_states={},
@@ -34,6 +38,10 @@ def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
         replaced=_narrow_positions(job.replaced or {}, stream),
         past=job.past and _narrow_past(job.past, stream, state),
     )
+
+
+def is_restore_fault(fault: Fault | None) -> bool:
+    return fault is not None and fault.notice == RESTORED_SOURCE.kind
 
 
 def _narrow_positions(positions: dict[str, Any], stream: StreamPlan) -> dict[str, Any] | None:

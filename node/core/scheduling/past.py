@@ -6,6 +6,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from node.core.protocol.jobs import TaskPast
+from node.core.protocol.streams import is_restore_fault
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.task import LiveTask
 from state import merge
@@ -86,6 +87,18 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
         accept_sink=is_sink_accepted(task, run),
         may_take_over=run.request.may_take_over,
     )
+
+
+def has_stopped_at_restore(task: LiveTask, generation: int) -> bool:
+    """Tell whether a run has found its source restored, and neither a published run nor a new cursor has followed."""
+    name = merge.find_last_run(task.facts, _is_published_or_restored, generation)
+    fact = merge.pick_run_fact(task.facts.runs[name].facts) if name else None
+    return fact is not None and not fact.published and fact.revision >= task.desired.cursor_revision
+
+
+def _is_published_or_restored(_name: str, run: RunFacts, generation: int) -> bool:
+    fact = merge.pick_run_fact(run.facts)
+    return fact is not None and fact.generation == generation and (fact.published or is_restore_fault(fact.fault))
 
 
 def is_refresh_pending(task: LiveTask, generation: int) -> bool:

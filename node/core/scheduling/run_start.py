@@ -15,6 +15,7 @@ from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
     FAILED_TARGETS,
     PUBLISHED_STREAMS_HINT,
+    RESTORED_HINT,
     RETRIED_RUN_HINT,
     SOURCE_FAILED_HINT,
     Job,
@@ -39,6 +40,7 @@ from node.core.scheduling.dependencies import is_triggered_run
 from node.core.scheduling.due_times import find_due_ms, list_skipped_times
 from node.core.scheduling.past import (
     build_initial_past,
+    has_stopped_at_restore,
     is_refresh_pending,
     is_sink_accepted,
     is_starting_over,
@@ -722,6 +724,8 @@ def _add_source_state(job: Job, task: LiveTask, run: LiveRun) -> Job:
     """Give a job that plans the state that the source has saved, or else the last run's final positions."""
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision)
     replaced = None if source_state else _find_replaced_positions(task, run)
+    if job.cursor is not None and has_stopped_at_restore(task, run.generation):
+        job = structs.replace(job, hints={**job.hints, RESTORED_HINT: True})
     return structs.replace(job, notes=source_state, replaced=replaced)
 
 

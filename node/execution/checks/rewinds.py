@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from collect_node._data import ordering
 from collect_node._plugin.notices import REWIND, Notice, NoticeText, as_warning
 from collect_node._plugin.remedies import SetOption
+from node.core.protocol.jobs import RESTORED_HINT
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import SavedState
@@ -62,7 +63,12 @@ def check_planned_rewind(run: PlannedRun) -> None:
         run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
 
 
-def has_newly_gone_back(info: JobInfo, highest: Any) -> bool:
+def may_be_restored(info: JobInfo, highest: Any) -> bool:
+    """Check whether `jobs.restored_source` must look at the source, whose highest cursor value is `highest`."""
+    return RESTORED_HINT in info.job.hints or _has_newly_gone_back(info, highest)
+
+
+def _has_newly_gone_back(info: JobInfo, highest: Any) -> bool:
     """Check whether the source's highest cursor value is below that from which the last run has gone on."""
     cursor = info.job.cursor
     if ordering.to_sort_key(cursor) is None or not is_below(highest, cursor):

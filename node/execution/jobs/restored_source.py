@@ -7,11 +7,15 @@ only the copy still has what the source has lost. So the plan first looks for tw
 - The source has an older version of a row than the copy.
 - Its newest row has the key and the cursor value of another row in the copy, because an id was given out again. Only
   that row is compared, since the others may have been edited in a way that a cursor cannot see.
+
+The signs vanish once new rows have passed the cursor, but the rows below it are still not copied. So the stop lasts,
+unless the source again has the rows of the copy at the cursor, as a replica does that has caught up.
 """
 
 import contextlib
 import functools
 from collections.abc import AsyncGenerator, Sequence
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -22,37 +26,48 @@ from collect_node._plugin.errors import RecordsRefused
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node._plugin.outdated import refuse_outdated_records
 from collect_node.plugin import Batch, Comparable, Schema, Source
-from node.execution.checks.rewinds import has_newly_gone_back
+from node.core.protocol.jobs import RESTORED_HINT
+from node.execution.checks.rewinds import may_be_restored
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.earlier_rows import EarlierRows
-from node.execution.pipeline.provenance import ALL_REWINDS, can_read_copy, list_dismissed
+from node.execution.pipeline.provenance import ALL_REWINDS, can_read_copy, is_below, list_dismissed
 from node.spec import streams
 from plugins.catalog.capabilities import require_capability
 
 MAX_COMPARED_ROWS = 50_000
+PASSED_CURSOR = "an earlier run has found it below the cursor, and the rows that it has got there are not copied"
 
 
 async def refuse_restored_source(plugins: JobPlugins, source: Source) -> None:
     """Compare the source that has just planned a stream with the first sink that can be read. Raises Doubt."""
     info = plugins.info
     highest = source.highest_cursor
-    if not (source.deduplicates_overlap and has_newly_gone_back(info, highest)):
+    if not (source.deduplicates_overlap and may_be_restored(info, highest)):
         return
+    if {ALL_REWINDS, RESTORED_SOURCE.kind}.intersection(list_dismissed(info)):
+        return
+
+    has_passed_cursor = RESTORED_HINT in info.job.hints and not is_below(highest, info.job.cursor)
+    sign = PASSED_CURSOR if has_passed_cursor else ""
     index = next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
-    if index is None or {ALL_REWINDS, RESTORED_SOURCE.kind}.intersection(list_dismissed(info)):
-        return
+    if index is not None and (key := await _find_key(info, source, index)):
+        async with plugins.open_sink(index) as sink:
+            comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
+            if not has_passed_cursor:
+                sign = await comparison.find_sign(highest)
+            elif await comparison.has_same_rows_at_cursor():
+                sign = ""
 
-    traced, _ = streams.trace_source_key(await source.describe_stream(info.stream_name), info.bind_transforms())
-    key = info.drop_site_field(info.spec.sink[index].get("key") or traced)
-    if not key:
-        return
-
-    async with plugins.open_sink(index) as sink:
-        sign = await _CopyComparison(plugins, index, require_capability(sink, Comparable), key).find_sign(highest)
     if sign:
-        problem = f"the source seems to be restored from a backup: its highest value is below the cursor, and {sign}"
         remedy = ("save the rows that only the copy has. To take those of the source, ", info.suggest_reload())
+        problem = f"the source seems to be restored from a backup: {sign}"
         plugins.notices.report(replace(RESTORED_SOURCE, table=info.stream_name).attach(problem, remedy))
+
+
+async def _find_key(info: JobInfo, source: Source, sink_index: int) -> Sequence[str]:
+    traced, _ = streams.trace_source_key(await source.describe_stream(info.stream_name), info.bind_transforms())
+    return info.drop_site_field(info.spec.sink[sink_index].get("key") or traced)
 
 
 class _CopyComparison:
@@ -76,14 +91,28 @@ class _CopyComparison:
             async for batch in batches:
                 newest = [row for row in batch.records if is_newest(ordering.get_field(row, since.field))]
                 if await self._has_older_version(batch):
-                    return "it has an older version of a row than the copy"
-                if newest and await self._has_other_values(replace(batch, records=newest)):
-                    return "its newest row has the key of another row in the copy"
+                    return "its highest value is below the cursor, and it has an older version of a row than the copy"
+                if newest and await self._compare_rows(replace(batch, records=newest)) == "other":
+                    return "its highest value is below the cursor, and its newest row has the key of another row"
 
                 count += len(batch.records)
                 if count >= MAX_COMPARED_ROWS:
                     break
         return ""
+
+    async def has_same_rows_at_cursor(self) -> bool:
+        """Check whether the source has rows with the value of the cursor, and the copy has them too."""
+        since = self._plugins.build_request().since
+        assert since is not None
+        cursor = self._plugins.info.job.cursor
+        is_above = ordering.build_cursor_filter(cursor)
+        is_reached = ordering.build_cursor_filter(cursor, inclusive=True)
+        async with contextlib.aclosing(self._rows.read_batches(replace(since, inclusive=True))) as batches:
+            async for batch in batches:
+                pairs = ((row, ordering.get_field(row, since.field)) for row in batch.records)
+                if rows := [row for row, value in pairs if is_reached(value) and not is_above(value)]:
+                    return await self._compare_rows(replace(batch, records=rows)) == "same"
+        return False
 
     async def _has_older_version(self, batch: Batch) -> bool:
         if not (self._version_field and self._copy.mode == "upsert"):  # an append overwrites nothing
@@ -98,14 +127,15 @@ class _CopyComparison:
             return True
         return False
 
-    async def _has_other_values(self, batch: Batch) -> bool:
+    async def _compare_rows(self, batch: Batch) -> Literal["same", "new", "other"]:
+        """Compare some rows with the copy. "new": it lacks a row or version. "other": it has other values for one."""
         from node.execution.row_comparison.comparison import compare_batches  # it imports pyarrow
 
         info = self._plugins.info
         rows = await self._rows.transform_batch(batch)
         selection = RowSelection(keys=[[to_json_value(row.get(name)) for name in self._key] for row in rows.records])
         if not rows.records:
-            return False
+            return "same"
 
         async def read_source() -> AsyncGenerator[Batch, None]:
             yield rows
@@ -117,5 +147,7 @@ class _CopyComparison:
                 read_source(), stored, described, self._key, selection=selection, ignored=ignored
             )
         # A row with another cursor value is a new version, and a column that the copy lacks is new.
-        changes = (set(row.columns) for row in result.differences if row.kind == "changed")
-        return any(self._version_field not in columns and columns - {*result.missing_columns} for columns in changes)
+        differences = [(row.kind, {*row.columns} - {*result.missing_columns}) for row in result.differences]
+        if any(kind == "changed" and columns and self._version_field not in columns for kind, columns in differences):
+            return "other"
+        return "new" if any(kind != "changed" or columns for kind, columns in differences) else "same"

@@ -29,7 +29,7 @@ from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Po
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
 from node.execution.checks.new_columns import find_new_columns
-from node.execution.checks.rewinds import has_newly_gone_back
+from node.execution.checks.rewinds import may_be_restored
 from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.notices import JobNotices
@@ -338,7 +338,7 @@ class SmallStreamCopier:
 
         source = _ReadStream(read, self._budget.start_clock)
         # Only the ordinary plan looks at the rows that the sinks have.
-        if has_newly_gone_back(plugins.info, read.highest_cursor) or find_new_columns(plugins, source).names:
+        if may_be_restored(plugins.info, read.highest_cursor) or find_new_columns(plugins, source).names:
             return None
         plan = self._fix_plan(source, plugins, [read.shard])
         schema = msgspec.to_builtins(read.batch.schema) if plugins.info.spec.transform else None

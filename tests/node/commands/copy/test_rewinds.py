@@ -83,3 +83,34 @@ def test_an_append_stops_if_all_noted_rows_are_gone():
     query_sqlite(SOURCE, "DELETE FROM t WHERE id > 10")
     assert "far below the cursor" in read_error(*command)[1]
     read_result(*command, "--set", "expect.dismiss=restored-source")
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("tables", [(), ("--table", "t")])
+def test_the_stop_lasts_when_the_source_passes_the_cursor(tables):
+    command = ("a.db", "b.db", *tables, "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
+    read_result(*command)
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1; INSERT INTO t VALUES (2, 0, 'new')")
+    assert "seems to be restored" in read_error(*command)[1]
+
+    query_sqlite(SOURCE, "INSERT INTO t VALUES (3, 0, 'new'), (4, 0, 'new')")
+    for _ in range(2):
+        assert "an earlier run has found it below the cursor" in read_error(*command)[1]
+    assert read_copy() == [(1, "a"), (2, "lost"), (3, "lost")]
+
+    read_result(*command, "--reload")
+    assert (read_result(*command).warnings, read_copy()) == ([], [(1, "a"), (2, "new"), (3, "new"), (4, "new")])
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("tables", [(), ("--table", "t")])
+def test_the_stop_ends_when_a_replica_has_caught_up(tables):
+    command = ("a.db", "b.db", *tables, "--incremental", "at")
+    create_source("(1, 7, 'edited'), (2, 2, 'b')")
+    read_result(*command)
+    query_sqlite(SOURCE, "UPDATE t SET at = 1, note = 'old' WHERE id = 1")
+    assert "seems to be restored" in read_error(*command)[1]
+
+    query_sqlite(SOURCE, "UPDATE t SET at = 7, note = 'edited' WHERE id = 1; INSERT INTO t VALUES (3, 8, 'c')")
+    assert (read_result(*command).warnings, read_copy()) == ([], [(1, "edited"), (2, "b"), (3, "c")])
