@@ -224,7 +224,9 @@ def _add_warnings(result: CopyResult, task: Task, only_table: str) -> None:
         belongs_to_other_run = reason in (BELOW_CURSOR, OUTSIDE_RANGE, CHANGED_LATER)
         lines = result.notes if belongs_to_other_run else result.warnings
         lines.append(f"{count:,} left out: {reason}")
-    result.warnings += [f"{status.name or only_table}: {text}" for status in task.streams for text in status.warnings]
+    for status in task.streams:
+        name = status.name or only_table
+        result.warnings += [f"{name}: {text}" if name else text for text in status.warnings]
 
 
 def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:

@@ -62,7 +62,7 @@ def check_new_columns(run: PlannedRun) -> None:
     if any(upserts) and not can_fill_columns(info):
         report_unfilled_columns(info, run.notices, columns, "the sink cannot update single rows")
     if columns.proven and not all(upserts):
-        run.notices.report(as_note(_describe_columns(info, columns.proven)))
+        run.notices.report(as_note(_describe_columns(columns.proven)))
 
 
 def find_new_columns(plugins: JobPlugins, source: ListsColumns) -> NewColumns:
@@ -97,7 +97,7 @@ def report_unfilled_columns(info: JobInfo, notices: JobNotices, columns: NewColu
         problem = f"{_describe_columns(info, columns.proven)}, because {reason}"
         notices.report(replace(UNFILLED_COLUMNS, table=info.stream_name).attach(problem, remedy))
     elif columns.names:
-        notices.report(as_note(f"{_describe_columns(info, columns.names)}; to fill them, {info.suggest_reload()}"))
+        notices.report(as_note(f"{_describe_columns(columns.names)}; to fill them, {info.suggest_reload()}"))
 
 
 def _list_unread_columns(info: JobInfo, source: ListsColumns) -> dict[str, bool | None]:
@@ -119,6 +119,5 @@ def _is_held(plugins: JobPlugins, name: str) -> bool:
     return plugins.binder.holds_column(stream, renamed or name)
 
 
-def _describe_columns(info: JobInfo, names: Sequence[str]) -> str:
-    place = f" of {info.stream_name}" if info.stream_name else ""
-    return f"new columns{place} are NULL in the earlier rows: {abbreviate_names(sorted(names))}"
+def _describe_columns(names: Sequence[str]) -> str:
+    return f"new columns are NULL in the earlier rows: {abbreviate_names(sorted(names))}"

@@ -79,8 +79,7 @@ class _ColumnFiller:
         if self._filled_rows:
             names = abbreviate_names(sorted(self._filled_fields))
             text = f"new columns were filled in {format_count(self._filled_rows, 'earlier row')}: {names}"
-            stream = self._plugins.info.stream_name
-            self._plugins.notices.report(as_note(f"{stream}: {text}" if stream else text))
+            self._plugins.notices.report(as_note(text))
         return ""
 
     async def _fill_batch(self, batch: Batch) -> None:
