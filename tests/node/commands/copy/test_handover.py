@@ -130,18 +130,17 @@ def test_a_task_takes_over_a_refreshed_copy_that_appends() -> None:
     assert "has taken over" in collect("copy", *copy, code=1)
 
 
-def test_a_task_shows_the_warning_of_its_copy_with_its_own_remedy() -> None:
+def test_a_task_fills_a_column_that_is_new_since_its_copy() -> None:
     change_shop("wide.db", "CREATE TABLE orders (id INTEGER PRIMARY KEY, version); INSERT INTO orders VALUES (1, 1)")
     change_shop("wide.db", "INSERT INTO orders VALUES (0, 0)")  # unlike the row at the cursor, it is not read again
     copy = ("wide.db", "wide-copy.db", "--table", "orders", "--incremental", "id")
     read_result(*copy)
-    change_shop("wide.db", "ALTER TABLE orders ADD note text DEFAULT 'x'; INSERT INTO orders VALUES (2, 2, 'y')")
-    assert "repeat the command with --reload" in collect("copy", *copy)
     collect("copy", *copy, "--save", "wide.toml")
+    change_shop("wide.db", "ALTER TABLE orders ADD note text DEFAULT 'x'; INSERT INTO orders VALUES (2, 2, 'y')")
     collect("submit", "wide.toml", "--wait")
+    assert query_sqlite(Path("wide-copy.db"), "SELECT note FROM orders ORDER BY id") == [("x",), ("x",), ("y",)]
     shown = collect("show", "wide")
-    assert "to fill them, run `collect run wide --reload`" in shown
-    assert "repeat the command" not in shown
+    assert "new columns were filled in" in shown
     assert "pruned runs" not in shown
 
 

@@ -33,9 +33,10 @@ __all__ = ["server"]
 
 pytestmark = pytest.mark.slow
 
-MAX_STATEMENTS = {"full": 120, "repeated": 120, "incremental": 120, "changed": 123, "prepared": 120, "parquet": 60}
+MAX_STATEMENTS = {"full": 120, "repeated": 120, "incremental": 120, "changed": 126, "prepared": 120, "parquet": 60}
 """For each shard of a table. "repeated" and "changed" are second runs, after a quarter of the rows has changed. The
 latter reads up to three pages without a snapshot, and PostgreSQL takes the locks for each with a statement of its own.
+It also reads the last overlap and the new one.
 """
 MAX_MARIADB_STAGED_STATEMENTS = 135
 """A full copy of more bytes than one commit of MariaDB holds. Each commit adds seven statements, and a page three."""

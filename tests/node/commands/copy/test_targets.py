@@ -16,6 +16,8 @@ from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow
 LIST = ("--table", "t", "--targets", "list.csv")
+NO_OVERLAP = ("--set", "incremental.lag=0")
+"""With it, a row below the cursor arrives only if the cursor is given up."""
 
 
 @pytest.fixture(autouse=True)
@@ -83,7 +85,7 @@ def test_copies_of_all_tables_answer_only_for_their_own(sink: str) -> None:
 
 @pytest.mark.parametrize("sink", ["all.db", "lake/"])
 def test_a_table_keeps_its_cursors_alone_and_among_others(sink: str) -> None:
-    arguments = (SHOPS, sink, "--targets", "list.csv", "--incremental", "id")
+    arguments = (SHOPS, sink, "--targets", "list.csv", "--incremental", "id", *NO_OVERLAP)
     for number, tables in enumerate([("-t", "t"), (), ("-t", "t")], 6):
         read_result(*arguments, *tables)
         query_sqlite(Path("shops/a.db"), f"DELETE FROM t; INSERT INTO t VALUES (1), ({number})")
@@ -123,8 +125,7 @@ def test_a_refresh_asks_and_applies_once() -> None:
 @pytest.mark.parametrize("tables", [pytest.param(("-t", "t"), marks=pytest.mark.core), ()], ids=["one", "all"])
 def test_one_target_is_copied_reloaded_and_refreshed_alone(tables: tuple[str, ...]) -> None:
     Path("list.csv").write_text("id\na\nb\nbroken\n")
-    arguments = (SHOPS, "all.db", *tables, "--targets", "list.csv", "--incremental", "id")
-    arguments += ("--set", "incremental.lag=0")  # only a reload then finds a row below the cursor
+    arguments = (SHOPS, "all.db", *tables, "--targets", "list.csv", "--incremental", "id", *NO_OVERLAP)
     read_result(*arguments, code=3)
     for shop in "ab":
         query_sqlite(Path(f"shops/{shop}.db"), "DELETE FROM t; INSERT INTO t VALUES (0), (7)")
@@ -144,6 +145,7 @@ def test_one_target_is_copied_reloaded_and_refreshed_alone(tables: tuple[str, ..
 def test_a_reload_applies_once_and_doubles_no_row() -> None:
     query_sqlite(Path("shops/a.db"), "CREATE TABLE log AS SELECT 1 AS id")
     arguments = (SHOPS, "all.db", "--targets", "list.csv", "--incremental", "id", "--set", "streams.log*.mode=append")
+    arguments += NO_OVERLAP
     read_result(*arguments)
     add_row("a", 2)
     assert "--target a --full-refresh" in run_copy(*arguments, "--reload").stderr
@@ -177,6 +179,7 @@ def test_a_target_keeps_its_cursor_only_in_the_same_database(postgresql: str) ->
         *LIST,
         "--incremental",
         "id",
+        *NO_OVERLAP,
     )
 
     def move(host: str, url: str, rows: str) -> None:
