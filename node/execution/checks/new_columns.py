@@ -94,7 +94,7 @@ def report_unfilled_columns(info: JobInfo, notices: JobNotices, columns: NewColu
     """Report a gap if a column is seen to have values. If the source could not tell, there is no evidence for one."""
     remedy = ("to fill them, ", info.suggest_reload())
     if columns.proven:
-        problem = f"{_describe_columns(info, columns.proven)}, because {reason}"
+        problem = f"{_describe_columns(columns.proven)}, because {reason}"
         notices.report(replace(UNFILLED_COLUMNS, table=info.stream_name).attach(problem, remedy))
     elif columns.names:
         notices.report(as_note(f"{_describe_columns(columns.names)}; to fill them, {info.suggest_reload()}"))
