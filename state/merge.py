@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import msgspec
 from pyroaring import BitMap
 
+from collect_node._plugin.final_state import read_final_state
 from state.commands import (
     AbandonRun,
     Cancel,
@@ -679,14 +680,16 @@ def _iter_carried_state(name: str, run: RunFacts, generation: int, revision: int
         return
     # Only a published run passes on its source state and its fields.
     plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
-    plan_notes = plan.notes if plan else {}
+    notes = plan.notes if plan else {}
+    if fact.published and (only_shard := run.ended.get("0")):
+        notes = notes | read_final_state(only_shard.position)
     # A retry publishes under the id of the run that it continues, its `origin`.
     published = (fact.origin or name) if fact.published else ""
-    yield CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
+    yield CarriedState(name, fact.generation, fact.revision, fact.cursor, notes, new_fields, [], published)
 
 
 def merge_source_state(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
-    """Merge the source state in the plans of this generation's published runs since a revision. The latest wins."""
+    """Merge the source state of this generation's published runs since a revision. The latest wins."""
     notes: dict[str, Any] = fold_carried_state(task, _add_notes, {}, generation, revision)
     return dict(notes)
 

@@ -12,6 +12,7 @@ client are built on it, and both can be installed without the node.
     changes       the batches and positions of change data capture
     copies        reading a destination back and repairing it, for `collect diff`
     runs          which run replaces which, and which writer may commit
+    final_state   what a source with one shard passes on in its last position
     bookmarks     the cursors that a sink stores with its rows
     tables        the options, column rules and errors of table sinks
     journal       decides commits and publications, for a sink that keeps its state in one document

@@ -454,7 +454,8 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     **Sources**
 
     - `named_streams`: The keys of the task's `[streams]`. A source lists a view only if its exact name is among them.
-    - `hides_field`: `(stream, name)` tells whether a transform may mask or drop a field. Set for database sources.
+    - `hides_field`: `(stream, name)` tells whether a transform may mask or drop a field. Set for databases and APIs.
+    - `read_mask_key`: Set for an API. Returns the secret of the task's masks, or "" if they have none.
     - `replaces_rows`: Set for a crawl. The run removes the rows of a sink that it has not read.
     - `is_run_reading`: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
       read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source that
@@ -517,6 +518,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
 
     named_streams: Collection[str] = ()
     hides_field: Callable[[str, str], bool] = _hides_nothing
+    read_mask_key: Callable[[], str] = str
     replaces_rows: bool = False
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
 

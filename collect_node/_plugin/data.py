@@ -341,6 +341,13 @@ class Since(msgspec.Struct, frozen=True):
     """Internal. The task sets `incremental.lag`. If `keyed`, the node has already moved `value` back by it."""
     start: Any = None
     """Internal. The task's `incremental.start`. No search for late rows reaches below it."""
+    upserts_tables: bool = False
+    """Internal. Every sink is a table that upserts, so nobody notices a row that comes again."""
+
+    @property
+    def has_overlap(self) -> bool:
+        """Internal. Whether an API looks for late rows below the cursor."""
+        return self.upserts_tables and not self.has_lag
 
 
 class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):

@@ -34,6 +34,8 @@ Below them:
     empty_pages decides whether a response without rows is an error or an expired login
     graphql     recognises the errors that GraphQL reports beside its data
     selection   leaves out records that the run did not ask for
+    run_memory  carries what an incremental run has learned to the next one
+    known_rows  leaves out the rows at the cursor and below it that the sinks have
     time_zone   converts bounds and cursors to the API's local time
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response

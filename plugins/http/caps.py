@@ -62,7 +62,7 @@ class CappedAnswer:
     def select_new_rows(self, page: ApiPage) -> Sequence[Record]:
         """Note the rows of a page, and return those that no earlier answer has had."""
         restart = self._restart
-        is_only_page = not (self._count or self._is_resumed or page.next or page.cutoff)
+        is_only_page = not (self._count or self._is_resumed or page.next or page.cutoff or page.may_be_cut)
         if is_only_page and restart is None:
             return page.records
 

@@ -128,8 +128,11 @@ class Choices:
             labels.append(self._caveat)
         return labels
 
-    def drop_caveat(self) -> None:
+    def drop_caveat(self) -> bool:
+        """Forget that the size of the only page may be a limit of the API, and return whether it may."""
+        had_caveat = bool(self._caveat)
         self._caveat = ""
+        return had_caveat
 
     def has_no_rows(self, response: HttpResponse) -> bool:
         """Check for a first page that leaves its empty list out. It is neither a row nor an error."""

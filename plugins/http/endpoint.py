@@ -69,6 +69,7 @@ class ApiPage(msgspec.Struct):
         is_nested: Whether the total counts a list that holds the records, and not the records themselves.
         is_numbered: Whether it was requested by a number or an offset, so that a change of the list moves its rows.
         can_reread: Whether its request only reads.
+        may_be_cut: Whether it is the only page for `{since}`, and its size may be a limit of the API.
 
     """
 
@@ -84,6 +85,7 @@ class ApiPage(msgspec.Struct):
     is_nested: bool = False
     is_numbered: bool = False
     can_reread: bool = False
+    may_be_cut: bool = False
 
     @property
     def items(self) -> list[Any]:
@@ -179,13 +181,15 @@ class EndpointReader:
         )
 
         second = None
+        may_be_cut = False
         if not state and not self._page_end:
             may_probe = self._is_read_only and self._is_at_home(response.request.url)
             probe = functools.partial(self._probe, values) if may_probe else None
             second = await choices.choose_paging(Sample(response, content), probe)
             if values.get("since") is not None:  # the next run asks for the rest
-                choices.drop_caveat()
+                may_be_cut = choices.drop_caveat()
         page = self._build_page(state, values, Sample(response, content))
+        page.may_be_cut = may_be_cut
         page.next_response = second
         if not response.has_undecodable_lines:
             self.encodings.add_text(response.text, describe_url(response.request.url))

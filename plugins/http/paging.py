@@ -76,7 +76,7 @@ CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
 ASK_FOR_LESS = "ask for less at once, for example with a filter, or by time with window and start"
-_ID_FIELDS = ("id", "_id", "Id", "ID", "uuid")
+ID_FIELDS = ("id", "_id", "Id", "ID", "uuid")
 _IDENTIFIER_SUFFIXES = ("id", "key", "name", "number", "code")
 
 
@@ -672,7 +672,7 @@ def build_link_state(target: Any, response: HttpResponse) -> PageState:
 
 def find_id_field(rows: list[Any]) -> str:
     """Return the field that tells these rows apart, such as `id`; "" if they have none."""
-    for name in _ID_FIELDS:
+    for name in ID_FIELDS:
         ids = {msgspec.json.encode(row[name]) for row in rows if isinstance(row, dict) and name in row}
         if len(ids) == len(rows):
             return name

@@ -142,8 +142,15 @@ class TimeFilter:
         """Return the sort key of a value of the field; None if it has none, or if no page has had rows."""
         return None if self._filter is None else self._filter.layout.read(value)
 
+    def read_bound(self, bound: Any) -> Any:
+        """Return the sort key by which a cursor compares with the results of `read_key`; None if it has none."""
+        key = ordering.to_sort_key(self.convert_bound(bound))
+        if self.layout and key is not None and key[0] == ordering.STRING:  # a user has set it in the API's layout
+            return self.read_key(bound) or key
+        return key
+
     def is_below_cursor(self, key: Any) -> bool:
-        cursor = ordering.to_sort_key(ordering.unwrap_cursor(self._convert_bound(self.since)))
+        cursor = ordering.to_sort_key(ordering.unwrap_cursor(self.convert_bound(self.since)))
         return cursor is not None and cursor[0] == key[0] and bool(key < cursor)
 
     def to_cursor(self, value: Any) -> Any:
@@ -161,7 +168,7 @@ class TimeFilter:
         if kept == len(values):
             return
 
-        low, high = ordering.parse_bounds(self._convert_bound(self.since), self._convert_bound(self.until))
+        low, high = ordering.parse_bounds(self.convert_bound(self.since), self.convert_bound(self.until))
         # Many APIs include the last day of a period. Its records belong to the next slice, and are no sign of a fault.
         if self._sends_end_date and high[0] == ordering.INSTANT:
             high = (high[0], high[1] + 86_400 * 10**9)
@@ -182,7 +189,7 @@ class TimeFilter:
         highest = self._filter.find_max_cursor(records)
         return self._zone.mark_as_local(highest) if self._has_local_times else highest
 
-    def _convert_bound(self, bound: Any) -> Any:
+    def convert_bound(self, bound: Any) -> Any:
         """Return a time in the form in which it can be compared with the times of the records: local, or an instant."""
         return self._zone.to_local_time(bound) if self._has_local_times else self._zone.to_instant(bound)
 
@@ -199,7 +206,7 @@ class TimeFilter:
         if began is None:
             recent = [self._is_ahead(value, now) for value in values]
         else:
-            began = self._convert_bound(began)
+            began = self.convert_bound(began)
             is_after_begin = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
             recent = [is_after_begin(value) or future.is_unix_time_ahead(value, now) for value in values]
         if not any(recent):
@@ -262,14 +269,14 @@ class TimeFilter:
         if self._zone.is_utc:
             return context
         if request.since is not None:
-            since = replace(request.since, value=self._convert_bound(self.since))
+            since = replace(request.since, value=self.convert_bound(self.since))
             return replace(context, request=replace(request, since=since))
 
         assert request.range is not None
         whole = replace(
-            request.range, from_=self._convert_bound(request.range.from_), to=self._convert_bound(request.range.to)
+            request.range, from_=self.convert_bound(request.range.from_), to=self.convert_bound(request.range.to)
         )
-        covers = (self._convert_bound(self.since), self._convert_bound(self.until))
+        covers = (self.convert_bound(self.since), self.convert_bound(self.until))
         return replace(context, request=replace(request, range=whole), shard=replace(context.shard, covers=covers))
 
 

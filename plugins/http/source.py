@@ -7,11 +7,12 @@ The position is `{"done": true}` at the end. Otherwise it names the next page, a
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
 start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
 `chosen` has the options that the run has chosen for each level; see `plugins.http.choices`. `restart` is set after the
-API has cut its results off; see `plugins.http.caps`.
+API has cut its results off; see `plugins.http.caps`. An incremental run adds what `plugins.http.run_memory` explains.
 """
 
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
 import msgspec
@@ -56,6 +57,7 @@ from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import ASK_FOR_LESS, PageState
+from plugins.http.run_memory import RunMemory, select_entries
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
@@ -113,6 +115,7 @@ class HttpSource(
         self._choices = [level.choices for level in levels]
         self._encodings = [level.encodings for level in levels]
         self._has_unread_pages = False
+        self._memory: RunMemory | None = None
         self._zone = ApiZone(self.options.timezone)
         self._local_formats = self.options.local_formats
 
@@ -178,7 +181,7 @@ class HttpSource(
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Plan one shard. A range run has one for each part of the range, so that finished parts are recorded."""
         if request.range is None:
-            return [ShardPlan(key="0", affinity=self._host)]
+            return [ShardPlan(key="0", start=select_entries(request.source_state) or None, affinity=self._host)]
 
         # The bounds keep the user's spelling, because the API may not accept another.
         example = request.range.from_
@@ -193,28 +196,27 @@ class HttpSource(
         if rest.get("done"):
             return
 
-        selection = self._build_time_filter(context, layout=rest.pop("as", ""))
-        began = rest.pop("began", format_timestamp(self.context.clock()))
-        for choices, options in zip(self._choices, rest.pop("chosen", []), strict=False):
-            choices.restore_options(options)
-
+        selection, began = self._begin_attempt(context, rest)
+        is_first = position is None
         async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
             async for batch in batches:
-                is_snapshot = position is None and batch.end is DONE  # the run has only one page
+                is_snapshot = is_first and batch.end is DONE  # the run has only one page
                 now = self._client.server_time or self.context.clock()
-                if position is None:  # the API's clock may be behind that of the node
+                if is_first:  # the API's clock may be behind that of the node
                     began = min(began, format_timestamp(now))
+                is_first = False
                 if selection.is_open_ended:  # an incremental run, whose highest value becomes the next cursor
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
 
                 self._has_unread_pages = batch.end is not DONE
                 if self._has_unread_pages:
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
-                batch.start = position
-                position = batch.end
                 for report in self._encodings:
                     await report.name_guesses(context)
-                yield batch
+                for page in self._memory.pass_page(batch) if self._memory else [batch]:
+                    page.start = position
+                    position = page.end
+                    yield page
 
         # With a list of parents, such as accounts, all of them move the same cursor. The node warns of that.
         self.shares_cursor = self._levels.has_parent_list
@@ -226,6 +228,22 @@ class HttpSource(
             await report.remember_guesses(context)
         self._warn_of_zone(selection)
 
+    def _begin_attempt(self, context: CollectContext, position: PageState) -> tuple[TimeFilter, str]:
+        """Take the result of `_build_run_state` out of a position. Returns the filter, and when the run began."""
+        layout = position.pop("as", "")
+        began = position.pop("began", format_timestamp(self.context.clock()))
+        chosen = position.pop("chosen", [])
+        for choices, options in zip(self._choices, chosen, strict=False):
+            choices.restore_options(options)
+        if context.request.since is None:
+            return self._build_time_filter(context, layout=layout), began
+
+        self._memory = RunMemory(self.context, context, self.options)
+        selection = self._build_time_filter(self._memory.context, layout=layout)
+        progress = chosen[-1] if len(chosen) > len(self._choices) else {}
+        self._memory.start(selection, datetime.fromisoformat(began).timestamp(), progress)
+        return selection, began
+
     def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
         """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""
         state: PageState = {}
@@ -233,7 +251,7 @@ class HttpSource(
             state["began"] = began
         if selection.layout:
             state["as"] = selection.layout
-        if any(choices.options for choices in self._choices):
+        if self._memory or any(choices.options for choices in self._choices):
             state["chosen"] = [choices.encode_options() for choices in self._choices]
         return state
 
@@ -322,23 +340,33 @@ class HttpSource(
         return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)
 
     async def _read_in_own_spelling(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
-        """Yield the pages from `position` on. Begin again if the first one shows that the start needs respelling."""
-        sends_start = selection.is_open_ended and self._sends_unformatted("since")
-        may_begin_again = sends_start and not position and self._levels.is_read_only
+        """Yield the pages from `position` on. Begin again if the first one shows that `{since}` must be another."""
+        sends_since = selection.is_open_ended and "since" in self._placeholders
+        may_begin_again = sends_since and not position and self._levels.is_read_only
         start = None
         async with contextlib.aclosing(self._read_batches(selection, position)) as batches:
             async for batch in batches:
                 if may_begin_again:
-                    start = selection.respell_start(batch.records)
+                    start = self._find_better_start(selection, batch.records)
                     may_begin_again = False
                 if start is not None:
                     break
                 yield batch
 
         if start is not None:
-            async with contextlib.aclosing(self._read_batches(selection, {"from": start})) as batches:
+            async with contextlib.aclosing(self._read_batches(selection, start)) as batches:
                 async for batch in batches:
                     yield batch
+
+    def _find_better_start(self, selection: TimeFilter, records: Sequence[Record]) -> PageState | None:
+        """Return the position at which an incremental run must begin again after this first page, if it must."""
+        assert self._memory is not None
+        if self._memory.rows.lacks_bound(records):
+            self._memory.rows.steps_back = True
+            return {}
+        if self._sends_unformatted("since") and (start := selection.respell_start(records)):
+            return {"from": start}
+        return None
 
     async def _read_batches(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
@@ -391,9 +419,14 @@ class HttpSource(
 
     def _continue_cut_answer(self, page: ApiPage, answer: CappedAnswer | None) -> PageState | None:
         """Return the position of the request for the rows that an API has cut off, if any. Raises Doubt without one."""
-        if page.cutoff is None or (answer and answer.has_reached_cursor()):
-            return None
         can_ask_again = "since" in self._placeholders and self._levels.is_read_only
+        if page.cutoff is None:
+            # The next run would ask for the rest of a full page. But it would get the same rows below the cursor.
+            is_stuck = page.may_be_cut and self._memory is not None and self._memory.rows.ends_at_cursor(page.records)
+            restart = answer.plan_restart(0) if answer and can_ask_again and is_stuck else None
+            return {RESTART_KEY: msgspec.to_builtins(restart)} if restart and not restart.is_from_last else None
+        if answer and answer.has_reached_cursor():
+            return None
         if answer and can_ask_again and (restart := answer.plan_restart(page.missing)):
             return {RESTART_KEY: msgspec.to_builtins(restart)}
         self.context.report(page.cutoff)
@@ -412,7 +445,7 @@ class HttpSource(
         """Yield the time to collect, in parts that one request may ask for."""
         since = position.get("from", unwrap_cursor(selection.since))
         if selection.is_open_ended and "from" not in position:
-            since = self._widen_bound("since", since)
+            since = self._widen_bound("since", self._memory.rows.step_back(since) if self._memory else since)
         until = selection.until
         length = self.options.window
         needs_end = length is not None or "until" in self._placeholders

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from collect_node._data.ordering import advance_cursor
 from collect_node._plugin.faults import WAITING
+from collect_node._plugin.final_state import read_final_state
 from gossip.member import Member, MemberState
 from node.base.calls import handles
 from node.base.clock import read_boottime
@@ -371,6 +372,8 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
         state = (streams.states or {}).get(name)
         # The state of earlier runs is dropped if the stream is read from its beginning, as in a refresh or a reload.
         notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
+        for shard in streams.list_reading_shards(name):
+            notes |= read_final_state(shard.position)
         # Without a cursor column, the cursor is the position of the stream's shard, which has none if it has committed
         # nothing. The cursor from before the run then stays. For a stream that is copied in full, that is None too.
         if cursor is None:

@@ -751,9 +751,9 @@ class ResultRecorder:
         run.has_copied_facts = True
 
         plan = merge.pick_plan(facts)
-        if plan is None:  # a run of one shard records all that it passes on in its own fact
+        if plan is None and run.effective.spec.incremental is None:  # its own fact has all that the run passes on
             return
-        if writer not in facts.plans:
+        if plan is not None and writer not in facts.plans:
             self.scheduler.queue_plan(task, run.name, plan)
         run.unrecorded_ends += [ended for ended in facts.ended.values() if ended.token != run.token]
         self._record_ended_shards(task, run)

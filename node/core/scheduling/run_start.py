@@ -702,6 +702,9 @@ def _build_task_job(
         job = structs.replace(job, hints={**job.hints, SOURCE_FAILED_HINT: True})
     if plans:
         job = _add_source_state(job, task, run)
+    elif run.solo and spec.incremental is not None:  # see `collect_node._plugin.final_state`
+        notes = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision)
+        job = structs.replace(job, notes=notes)
     if publishes:
         job = structs.replace(job, results=_sum_shard_results(task, run))
     if run.request.kind == "letters" and run.request.letters:

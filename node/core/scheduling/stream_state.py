@@ -13,9 +13,10 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from collect_node._data import ordering
+from collect_node._plugin.final_state import read_final_state
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import StreamState, make_publish_key, split_shard_key
+from state.facts import StreamState, make_publish_key, make_shard_key, split_shard_key
 
 
 def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, StreamState]:
@@ -83,7 +84,9 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
         if is_published:
             with_records = sink_run if stream.name in filled else ""
             cursor = ended.max_cursor if ended else None
-            state = StreamState(stream, name, cursor, stream.source_state, sink_run, with_records, [sink_run])
+            only_shard = run.ended.get(make_shard_key(stream.name, "0"))
+            notes = stream.source_state | read_final_state(only_shard and only_shard.position)
+            state = StreamState(stream, name, cursor, notes, sink_run, with_records, [sink_run])
         yield state
 
 

@@ -63,11 +63,17 @@ from node.spec import connections
 from node.spec.addresses import reads_all_schemas
 from node.spec.effective import get_program_name, has_keys_in_all_sinks
 from node.spec.functions import get_function_name
-from node.spec.masks import hides_field, hides_values
+from node.spec.masks import hides_field, hides_values, list_mask_secrets
 from node.spec.outside_plugins import RESERVED_KEYS
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.stream_sources import has_endpoints
-from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
+from node.spec.streams import (
+    fill_stream_name,
+    has_placeholder,
+    list_all_transforms,
+    merge_stream_rules,
+    narrow_to_endpoint,
+)
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.catalog.capabilities import DisposableState, DisposesState
 from plugins.catalog.registry import is_built_in
@@ -336,8 +342,9 @@ class JobPlugins:
             context = replace_internal(context, hides_values=hides_values(self.info.task_spec))
         if TRAITS[self.info.source].is_api or is_download(self.info.spec.source):
             context = self._add_http_settings(context)
-        if plugin_class.deduplicates_overlap:
-            context = replace_internal(context, hides_field=functools.partial(hides_field, self.info.task_spec))
+        if plugin_class.deduplicates_overlap or (TRAITS[self.info.source].is_api and self.info.job.since):
+            is_hidden = functools.partial(hides_field, self.info.task_spec)
+            context = replace_internal(context, hides_field=is_hidden, read_mask_key=self.read_mask_key)
         if plugin_class.compares_runs:
             replaces = any(replaces_rows(self.info, index) for index in range(len(self.info.spec.sink)))
             context = replace_internal(context, replaces_rows=replaces)
@@ -358,6 +365,11 @@ class JobPlugins:
             http = functools.partial(get_session, per_host=0) if get_session else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
+
+    def read_mask_key(self) -> str:
+        """Return the secrets of the task's masks as one key; "" if they have none."""
+        secrets = list_mask_secrets(list_all_transforms(self.info.task_spec))
+        return "\0".join(sorted(map(self.credentials.read_first_secret, secrets)))
 
     def _add_http_settings(self, context: PluginContext) -> PluginContext:
         """Tell a source what it needs to know of the task to send requests and to understand the responses."""
@@ -810,7 +822,9 @@ def _complete_since(info: JobInfo, since: Since) -> Since:
     """Return `since`, completed with the task's settings and whether the source may repeat records (`keyed`)."""
     section = info.spec.incremental
     if section is not None:
-        since = msgspec.structs.replace(since, has_lag=section.lag is not None, start=section.start)
+        since = msgspec.structs.replace(
+            since, has_lag=section.lag is not None, start=section.start, upserts_tables=info.upserts_tables
+        )
     if info.may_repeat_rows:
         return msgspec.structs.replace(since, keyed=True)
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from collect_node._data.ordering import advance_cursor
 from collect_node._plugin.bookmarks import LAST_RESULT_KEY, decode_bookmarks
 from collect_node._plugin.data import Bookmark
+from collect_node._plugin.final_state import read_final_state
 from collect_node._plugin.remedies import Rerun, SetOption
 from collect_node.plugin import Checkpoint, CollectError, SinkHistory
 from collect_node.plurals import format_count
@@ -24,8 +25,7 @@ from node.core.protocol.run_notes import EMPTY, select_source_fields
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
-from node.spec.masks import list_mask_secrets
-from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
+from node.spec.streams import merge_stream_rules, replaces_copy
 from state.facts import BoundNames, Fields, StreamPlan, merge_fields
 
 
@@ -125,7 +125,8 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
     if job.mode == "full":
         state = replace(state, last_result=draft.notes.get(LAST_RESULT_KEY))
     else:
-        state = replace(state, cursor=cursor, notes=draft.notes)
+        notes = job.notes if job.key.kind == JobKind.SOLO else draft.notes  # a solo job has no plan to fill its draft
+        state = replace(state, cursor=cursor, notes=notes | read_final_state(end and end.position))
         cipher = create_mask_cipher(plugins)
         if cipher.encrypts:
             state = replace(state.drop_cursor(), sealed=cipher.encrypt([state.cursor, state.notes]))
@@ -247,8 +248,7 @@ def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:
 
 
 def create_mask_cipher(plugins: JobPlugins) -> CheckpointCipher:
-    secrets = list_mask_secrets(list_all_transforms(plugins.info.task_spec))
-    key = "\0".join(sorted(map(plugins.credentials.read_first_secret, secrets)))
+    key = plugins.read_mask_key()
     return CheckpointCipher(key=key, encrypts=bool(key))
 
 

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node._data.spelling import spell_like
+from collect_node._plugin.final_state import KNOWN_ROWS_KEY
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
@@ -309,7 +310,8 @@ def rewind_job(plugins: JobPlugins, needed: RewindNeeded) -> JobPlugins:
         stream = replace(stream, since=(since.value, since.inclusive))
 
     hints = job.hints | {REWOUND_HINT: [*job.hints.get(REWOUND_HINT, ()), needed.index]}
-    job = replace(job, since=since, stream=stream, hints=hints)
+    notes = {key: note for key, note in job.notes.items() if key != KNOWN_ROWS_KEY}
+    job = replace(job, since=since, stream=stream, hints=hints, notes=notes)
     if needed.reread.cause == "emptied":
         job = replace(job, cursor=None, notes={})
     elif info.source_class.tracks_changes:  # it would skip the files that it has read

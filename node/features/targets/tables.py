@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.data import Bookmark
+from collect_node._plugin.final_state import read_final_state
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import build_superseded_error
 from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
@@ -67,7 +68,8 @@ class PlannedTable:
         )
         if job.mode != "full":
             cursor = find_cursor(job, end) if job.since or not self.plan else None
-            stream = replace(stream, cursor=cursor, source_state=job.notes | (self.plan.notes if self.plan else {}))
+            notes = job.notes | (self.plan.notes if self.plan else {}) | read_final_state(end.position)
+            stream = replace(stream, cursor=cursor, source_state=notes)
         names = (job.names or BoundNames()).add(self.plugins.binder.found)
         columns = names.columns if job.run_policy.keeps_state_in_sink else {}  # the ledger has them
         names = BoundNames(columns, names.bound)
