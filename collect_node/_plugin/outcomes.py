@@ -68,6 +68,7 @@ PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copie
 LOST_VALUES = _define_doubt("lost-values", "the values of a column that you have added to the copy would be lost")
 FOREIGN_ROWS = _define_doubt("foreign-rows", "rows that others have added to the copy would be deleted")
 KEY_COLLISION = _define_doubt("key-collision", "two different rows get the same key, so one would overwrite the other")
+EDITED_ROW = _define_doubt("edited-row", "the copy has no key, so an edited row would be stored again")
 LOST_DEFINITIONS = _define_doubt("lost-definitions", "the grants or the triggers of a table would be lost")
 BYPASSED_VIEWS = _define_doubt("bypassed-views", "the materialized views of a table would not get its new rows")
 LOST_DIGITS = _define_doubt("lost-digits", "times have more digits than can be copied")

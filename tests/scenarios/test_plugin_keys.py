@@ -101,9 +101,15 @@ async def test_a_stated_mode_or_key_and_a_source_without_a_key_behave_as_before(
     stated = {"plugin": "sqlite", "path": "stated.db", "table": "items", "key": ["code"]}
     mixed.task["sink"] += [history, stated]
     keyless = Copy(mesh, "keyless", key=())
+    assert await keyless.run() == ""
+    assert "the copy has no key" in await keyless.run()
+    keyless.task["expect"] = {"dismiss": "edited-row"}
+    async with keyless.node.open_client() as client:
+        await client.apply(keyless.task)
+    assert await keyless.run(changes_rows=False) == ""
+    assert await keyless.run() == ""
     for _ in range(3):
         assert await mixed.run() == ""
-        assert "the copy has no key" in await keyless.run()
 
     assert mixed.equals_source()
     assert [len(read_rows(mesh.root / name)) for name in ("history.db", "stated.db", "keyless.db")] == [60, 60, 60]
@@ -123,8 +129,9 @@ async def test_an_earlier_copy_keeps_its_mode_until_a_full_refresh_and_says_so_o
     install_sources(mesh, IGNORING_CODE)
     async with mesh:
         one, several = Copy(mesh, "one"), Copy(mesh, "several", has_streams=True)
+        one.task["expect"] = {"dismiss": "edited-row"}
         for _ in range(2):
-            assert "the copy has no key" in await one.run()
+            assert await one.run() == ""
             assert "copied in full" in await several.run()
 
         await mesh.nodes[0].kill()

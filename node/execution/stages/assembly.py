@@ -21,7 +21,7 @@ from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, 
 from node.execution.stages.choices import ChoicesStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
-from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
+from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyless_table
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.lone_messages import LoneMessageStage, may_store_message
 from node.execution.stages.merged_keys import MergedKeysStage
@@ -54,7 +54,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         TransformStage: needs_transforms(plugins),
         LoneMessageStage: may_store_message(info),
         MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),
-        KeylessAppendStage: appends_for_lack_of_key(info),
+        KeylessAppendStage: find_keyless_table(info) is not None,
         ChoicesStage: TRAITS[info.source].is_api,
         SampleStage: info.spec.limit is not None,
         ScopeStage: bool(job.target),

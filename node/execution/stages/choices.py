@@ -8,7 +8,6 @@ from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.versions import ID_FIELDS
-from node.execution.stages.keyless_appends import appends_for_lack_of_key
 from plugins.catalog.capabilities import ChoosesOptions
 
 
@@ -57,7 +56,6 @@ class ChoicesStage(Stage):
         if batch.records and not self._has_seen_records:
             self._has_seen_records = True
             info = self.plugins.info
-            # A task gets the proposal from `collect try`, and an append that needs a key gets a warning.
-            if self.plugins.process_host.policy.is_attended and not appends_for_lack_of_key(info):
+            if self.plugins.process_host.policy.is_attended:  # a task gets the proposal from `collect try`
                 self.plugins.notices.add_note(PROPOSED_KEY, propose_key(info, batch.records))
         return batch

@@ -36,6 +36,7 @@ _WARNINGS = {
         "items were left out that have the same url as|if both pass the filter|several rows have the same"
         "|is not unique in the source|the key column .* was widened"
     ),
+    outcomes.EDITED_ROW: "the copy has no key, so a row that is edited",
     outcomes.LOST_DEFINITIONS: "was created again with new columns",
     outcomes.BYPASSED_VIEWS: "do not reach the materialized view",
     outcomes.LOST_DIGITS: "times are read to the microsecond",

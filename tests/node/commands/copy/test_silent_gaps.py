@@ -14,6 +14,7 @@ import pytest
 from collect_node import Client
 from node.spec.toml import format_task_file
 from plugins.sql.writing.state import POSITIONS
+from tests.node.commands.copy.conftest import read_error, read_result
 from tests.node.commands.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_messages
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
@@ -43,14 +44,17 @@ def serve_rows(*rows: dict[str, Any]) -> None:
 
 
 @pytest.mark.core
-def test_an_api_without_a_key_warns_until_its_remedy_is_taken(url: str) -> None:
+def test_an_edited_row_without_a_key_stops_until_a_remedy_is_taken(url: str) -> None:
     command = (url, "out.db", "--incremental", "at")
-    for version in (1, 2):
-        serve_rows({"ID": 1, "at": version})
-        (warning,) = copy_afresh(*command)
-        assert NO_KEY in warning
-        assert "add --key ID and repeat the command with --full-refresh" in warning
-    assert copy_afresh(*command) == []  # nothing was stored
+    serve_rows({"ID": 1, "at": 1})
+    assert copy_afresh(*command) == []
+    serve_rows({"ID": 1, "at": 2})
+    for _ in range(2):
+        _, error = read_error(*command)
+        assert NO_KEY in error
+        assert "add --key ID and repeat the command with --full-refresh" in error
+        assert "add --write-mode append" in error
+    assert query_sqlite(Path("out.db"), "SELECT count(*) FROM items") == [(1,)]
 
     serve_rows({"ID": 1, "at": 2}, {"ID": 2, "at": 3})
     assert copy_afresh(*command, "--write-mode", "append") == []
@@ -74,10 +78,51 @@ def test_an_append_that_is_meant_or_harmless_does_not_warn(url: str, arguments: 
     assert copy_afresh(url, *arguments) == []
 
 
-def test_a_file_without_a_key_warns_too() -> None:
-    Path("in.csv").write_text("name,at\na,1\n")
-    (warning,) = copy_afresh("in.csv", "out.duckdb", "--incremental", "at")
-    assert "add --key COLUMN" in warning
+@pytest.mark.core
+@pytest.mark.parametrize(
+    "nights",
+    [
+        pytest.param([[1, 2], [3], [4, 5]], id="events"),
+        pytest.param([[1, 1, 2], [2], [1]], id="readings of two devices"),
+        pytest.param([[None], [None]], id="no ids"),
+    ],
+)
+def test_a_feed_is_appended_without_a_word(url: str, nights: list[list[int | None]]) -> None:
+    for night, ids in enumerate(nights):
+        serve_rows(*({"id": value, "at": night, "number": number} for number, value in enumerate(ids)))
+        assert copy_afresh(url, "out.db", "--incremental", "at") == []
+    assert query_sqlite(Path("out.db"), "SELECT count(*) FROM items") == [(sum(map(len, nights)),)]
+
+
+def test_an_id_counts_only_within_its_target(url: str) -> None:
+    Path("list.csv").write_text("id\na\nb\n")
+    command = (url + "-{target.id}", "out.db", "--sink-table", "t", "--incremental", "at", "--targets", "list.csv")
+    for night, ids in enumerate([(1, 2), (2, 1), (1, 3)]):
+        for target, value in zip("ab", ids, strict=True):
+            Path(f"items-{target}").write_text(json.dumps([{"id": value, "at": night}]))
+        result = read_result(*command, code=3 if night == 2 else 0)
+    assert [*result.failed_targets] == ["a"]
+
+
+@pytest.mark.parametrize("sink", ["duckdb", "postgresql", "delta", "iceberg", "sqlalchemy", "clickhouse"])
+def test_an_edited_row_of_a_file_stops_too(
+    sink: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    store = STORES[sink](request.getfixturevalue)
+    task = {
+        "mode": "incremental",
+        "incremental": {"field": "at"},
+        "source": {"plugin": "csv", "path": "in-*.csv"},
+        "sink": {"plugin": "sql" if sink in ("duckdb", "postgresql") else sink, **store.locate_table("copied")},
+    }
+    Path("task.toml").write_text(format_task_file(task))
+    for night in (1, 2):
+        Path(f"in-{night}.csv").write_text(f"id,at\n{night},{night}\n")
+        assert read_result("task.toml").warnings == []
+    Path("in-3.csv").write_text("id,at\n1,3\n")
+    assert 'set key = ["id"]' in read_error("task.toml")[1]
+    assert len(store.read_table("copied")) == 2
 
 
 # ---- null in every row
@@ -168,13 +213,17 @@ def test_a_task_warns_of_its_key_and_names_a_null_field_once(url: str, tmp_path:
         token = (node.app.config.node.data_dir / "api.token").read_text().strip()
         with Client(node.url, token=token) as client:
             for version, named in ((1, ["closed"]), (2, [])):
-                serve_rows({"id": 1, "at": version, "closed": None})
+                serve_rows({"id": version, "at": version, "closed": None})
                 run = client.run(task).tasks[0].run
                 assert run is not None
                 assert (select_messages(run.notes, NO_COLUMN), run.new_fields) == (named, {})
-                assert any('set key = ["id"] in the sink' in text for text in run.warnings)
+                assert run.warnings == []
 
             serve_rows({"id": 1, "at": 3})
+            run = client.run(task, check=False).tasks[0].run
+            assert run is not None
+            assert 'set key = ["id"] in the sink' in (run.error or "")
+
             appending = {**task, "sink": {**task["sink"], "mode": "append"}}
             client.apply(appending)
             run = client.run(appending).tasks[0].run
