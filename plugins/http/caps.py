@@ -85,15 +85,20 @@ class CappedAnswer:
         self._has_new_rows |= any(is_new)
         return list(itertools.compress(page.records, is_new))
 
-    def explain_broken_restart(self, page: ApiPage) -> str:
-        """Say why the first page of a new request does not continue the earlier answer; "" if it does."""
+    def explain_broken_restart(self, page: ApiPage, *, may_shift: bool) -> str:
+        """Say why the first page of a new request does not continue the earlier answer; "" if it does.
+
+        `may_shift`: the API may understand `{since}` in another zone.
+        """
         restart = self._restart
         if restart is None or self._is_resumed or self._count:
             return ""
         offered = page.total or len(page.records)
         if offered + MAX_HIDDEN_ROWS < restart.missing:
             return f"{restart.missing:,} rows were still to come, but from the last value on it has only {offered:,}"
-        values = (record.get(self._selection.field) for record in page.records)
+        values = [record.get(self._selection.field) for record in page.records]
+        if may_shift and restart.last not in values and restart.since not in map(self._selection.to_cursor, values):
+            return "it does not continue at the last value, so it seems to need the option timezone"
         if restart.is_from_last and restart.last not in values:
             return f"it cannot be asked for the other rows with the last value of {self._selection.field!r}"
         return ""

@@ -263,6 +263,17 @@ class HttpOptions(Endpoint, kw_only=True):
         """The placeholders in all requests that are sent as a time without a zone, each with its format."""
         return list_local_formats([[part.url, part.params, part.headers, part.body] for part in self.endpoints])
 
+    def sends_unformatted(self, placeholder: str) -> bool:
+        return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.endpoints)
+
+    def sends_local_time(self, placeholder: str) -> bool:
+        return any(name == placeholder for name, _ in self.local_formats)
+
+    def sends_instant(self, placeholder: str) -> bool:
+        """Check whether the placeholder is used, and only in formats that name the zone, such as `epoch`."""
+        has_other_form = self.sends_local_time(placeholder) or self.sends_unformatted(placeholder)
+        return placeholder in self.all_placeholders and not has_other_form
+
     @property
     def all_placeholders(self) -> set[str]:
         """The placeholders in all requests."""

@@ -16,10 +16,12 @@ from collect_node._plugin.final_state import FINAL_STATE_KEY, KNOWN_ROWS_KEY
 from collect_node.plugin import Batch, CollectContext, PluginContext
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
 from plugins.http.options import HttpOptions
+from plugins.http.request_times import TimeStyle, choose_style
 from plugins.http.selection import TimeFilter
 from plugins.http.template import find_placeholders
 
-KEYS = (KNOWN_ROWS_KEY,)
+STYLE_KEY = "time style"
+KEYS = (KNOWN_ROWS_KEY, STYLE_KEY)
 
 
 def select_entries(source_state: Mapping[str, Any]) -> dict[str, Any]:
@@ -33,6 +35,7 @@ class RunMemory:
     Attributes:
         context: The context of the shard, with the bound from which the run really reads.
         rows: The rows that the sinks have. It exists after `start`.
+        style: How `{since}` is sent.
 
     """
 
@@ -43,10 +46,17 @@ class RunMemory:
         assert request.since is not None
         self._plugin = plugin
         self._since = request.since
+        self._options = options
         # One of several endpoints has a plan, and only that gets the source state.
         self._stored: Mapping[str, Any] = context.shard.start or request.source_state
         self._hasher = _build_hasher(plugin, request.stream, request.since.field, options)
         self._noted = load_noted_rows(request.since, self._stored.get(KNOWN_ROWS_KEY))
+        self._has_seen_time = False
+        # A cursor in the standard form is an example too. A stated zone may be newer than the stored style.
+        style = msgspec.convert(self._stored.get(STYLE_KEY), TimeStyle | None)
+        style = style or choose_style(request.since.value, "", options)
+        self.style = style if options.timezone is None else TimeStyle(style.format)
+        self._next_style = self.style
 
         request = msgspec.structs.replace(request, since=lower_bound(request.since, self._noted))
         self.context = msgspec.structs.replace(context, request=request)
@@ -58,12 +68,31 @@ class RunMemory:
         )
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
+        if STYLE_KEY in progress:  # the pages so far belong to requests in this style
+            self.style = self._next_style = msgspec.convert(progress[STYLE_KEY] or {}, TimeStyle)
+
+    def learn_style(self, selection: TimeFilter, *, may_begin_again: bool) -> bool:
+        """Learn from the first time in the rows. Returns whether the run must begin again, with another `style`.
+
+        If it may not, only the next run uses that style.
+        """
+        if self._has_seen_time or selection.example is None:
+            return False
+        self._has_seen_time = True
+        self._next_style = choose_style(selection.example, selection.layout, self._options)
+        if self._next_style == self.style or selection.since is None or not may_begin_again:
+            return False
+        self.style = self._next_style
+        return True
 
     def pass_page(self, batch: Batch) -> Iterator[Batch]:
         """Take the next page, and yield those that may go to the sinks, each with the entries in its position."""
         for page in self.rows.select_rows(batch, is_last="done" in batch.end):
             is_last = "done" in page.end
-            entries = {KNOWN_ROWS_KEY: self.rows.encode_notes(self._plugin.clock(), is_last=is_last)}
+            entries = {
+                KNOWN_ROWS_KEY: self.rows.encode_notes(self._plugin.clock(), is_last=is_last),
+                STYLE_KEY: msgspec.to_builtins(self._next_style if is_last else self.style) or None,
+            }
             if not is_last:
                 page.end = {**page.end, "chosen": [*page.end["chosen"], entries]}
             elif changed := {key: entry for key, entry in entries.items() if entry != self._stored.get(key)}:

@@ -13,7 +13,6 @@ The same goes for records whose time lies ahead of the API's clock, even in a ru
 
 import functools
 import itertools
-import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -26,12 +25,13 @@ from collect_node._data.spelling import spell_like
 from collect_node._data.text_times import find_offset
 from collect_node._plugin.faults import CHANGED_LATER
 from collect_node.plugin import Batch, CollectContext, Dropped, Record
+from plugins.http.request_times import is_unzoned_time
 from plugins.http.template import has_hour
 from plugins.http.time_zone import ApiZone
 from plugins.shared.reading import future, selection
-from plugins.shared.records.formats import EPOCHS
 
-_UNIX_TIME = re.compile(r"\d{9,}(\.\d+)?")
+_MAX_SHIFT = 2 * 86_400 * 10**9
+"""Nanoseconds. How far another zone and a format with only a date may together move a bound."""
 
 
 class TimeFilter:
@@ -46,7 +46,10 @@ class TimeFilter:
         offset: An offset other than UTC with which the API or the task has written a time; "" if none was seen.
         fetched: The number of records that the API has sent for a range.
         outside: How many of these lie outside the range.
-        exceeded_bounds: The placeholders, out of "since" and "until", beyond which some of them have a local time.
+        exceeded_bounds: The placeholders, out of "since" and "until", beyond which some of them lie.
+        has_distant_rows: Whether some lie further outside than a time zone explains.
+        example: The first value of the field; None until a page has had one.
+        has_local_times: Whether that value has no zone.
 
     """
 
@@ -78,11 +81,13 @@ class TimeFilter:
         self.fetched = 0
         self.outside = 0
         self.exceeded_bounds: set[str] = set()
+        self.has_distant_rows = False
+        self.example: Any = None
         self._context = context
         self._zone = zone
         self._has_local_formats = bool(local_formats)
         self._sends_end_date = any(name == "until" and not has_hour(form) for name, form in local_formats)
-        self._has_local_times = False
+        self.has_local_times = False
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
         self._highest = ordering.MaxValue()
@@ -177,7 +182,8 @@ class TimeFilter:
         self.fetched += outside
         self.outside += outside
 
-        if self._has_local_times and keys:
+        if keys and low[0] == ordering.INSTANT:
+            self.has_distant_rows |= min(keys)[1] < low[1] - _MAX_SHIFT or max(keys)[1] > high[1] + _MAX_SHIFT
             if min(keys) < low:
                 self.exceeded_bounds.add("since")
             if max(keys) > high:
@@ -187,11 +193,11 @@ class TimeFilter:
         """Return the highest value of the field, or None if the node can take it from the records."""
         assert self._filter is not None
         highest = self._filter.find_max_cursor(records)
-        return self._zone.mark_as_local(highest) if self._has_local_times else highest
+        return self._zone.mark_as_local(highest) if self.has_local_times else highest
 
     def convert_bound(self, bound: Any) -> Any:
         """Return a time in the form in which it can be compared with the times of the records: local, or an instant."""
-        return self._zone.to_local_time(bound) if self._has_local_times else self._zone.to_instant(bound)
+        return self._zone.to_local_time(bound) if self.has_local_times else self._zone.to_instant(bound)
 
     def cap_cursor(self, batch: Batch, began: str | None, now: float) -> None:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`.
@@ -248,9 +254,8 @@ class TimeFilter:
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         example = next(filter(None, get_column(records, self.field)), None)
-        is_unix_time = self.layout in EPOCHS or _UNIX_TIME.fullmatch(str(example)) is not None
-        has_zone = ":" in str(example) and future.has_zone(example)
-        self._has_local_times = example is not None and not (is_unix_time or has_zone)
+        self.example = example
+        self.has_local_times = is_unzoned_time(example, self.layout)
 
         layouts = {self.field: self.layout} if self.layout else {}
         context = self._convert_context()

@@ -19,15 +19,15 @@ import msgspec
 from yarl import URL
 
 from collect_node._data.exact_json import to_text
-from collect_node._data.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
+from collect_node._data.ordering import INSTANT, NUMBER, get_domain, move_back, to_sort_key, unwrap_cursor
 from collect_node._data.spelling import has_time_of_day, spell_like
 from collect_node._data.types import Field
 from collect_node._data.values import infer_type
 from collect_node._plugin.evolution import transpose_records
 from collect_node._plugin.hosts import find_addresses
-from collect_node._plugin.notices import as_warning
-from collect_node._plugin.outcomes import MISSING_PAGES
-from collect_node._plugin.remedies import Rerun, SetOption
+from collect_node._plugin.notices import as_note
+from collect_node._plugin.outcomes import FUTURE_CURSOR, MISSING_PAGES
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -57,9 +57,10 @@ from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import ASK_FOR_LESS, PageState
+from plugins.http.range_zones import find_shifted_period, list_zone_notes
 from plugins.http.run_memory import RunMemory, select_entries
 from plugins.http.selection import TimeFilter, format_timestamp
-from plugins.http.template import TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
+from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
 from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
 
@@ -155,7 +156,8 @@ class HttpSource(
             await self._levels.check_first_request(self._build_values(now, window.since, window.until))
 
     def _build_values(self, now: str, since: Any = None, until: Any = None) -> TemplateValues:
-        return {"now": now, "since": since, "until": until, TIME_ZONE: self._zone}
+        form = self._memory.style.format if self._memory else ""
+        return {"now": now, "since": since, "until": until, TIME_ZONE: self._zone, OWN_FORMAT: form}
 
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
@@ -205,8 +207,11 @@ class HttpSource(
                 if is_first:  # the API's clock may be behind that of the node
                     began = min(began, format_timestamp(now))
                 is_first = False
-                if selection.is_open_ended:  # an incremental run, whose highest value becomes the next cursor
+                if since := context.request.since:  # the highest value of the run becomes the next cursor
+                    self._refuse_cursor_ahead(since, selection)
                     selection.cap_cursor(batch, None if is_snapshot else began, now)
+                elif selection.exceeded_bounds and (doubt := find_shifted_period(selection, self.options)):
+                    self.context.report(doubt)
 
                 self._has_unread_pages = batch.end is not DONE
                 if self._has_unread_pages:
@@ -222,11 +227,9 @@ class HttpSource(
         self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()
-        self._warn_of_cursor_ahead(context.request.since, selection)
-        self._warn_of_times(selection)
+        self._report_notes(selection)
         for report in self._encodings:
             await report.remember_guesses(context)
-        self._warn_of_zone(selection)
 
     def _begin_attempt(self, context: CollectContext, position: PageState) -> tuple[TimeFilter, str]:
         """Take the result of `_build_run_state` out of a position. Returns the filter, and when the run began."""
@@ -266,105 +269,60 @@ class HttpSource(
             local_formats=self._local_formats,
         )
 
-    def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
-        """Warn of a cursor in the future. No run moves it there, but a stored one may be."""
-        if since is None:
-            return
-        limit = (self._client.server_time or self.context.clock()) + MAX_CLOCK_SKEW
+    def _refuse_cursor_ahead(self, since: Since, selection: TimeFilter) -> None:
+        """Doubt a cursor in the future. No run moves it there, but a stored one may be."""
+        limit = (
+            max(self._client.server_time or 0, self.context.clock()) + MAX_CLOCK_SKEW
+        )  # a cache may give an old date
         if not selection.has_standard_layout:  # a local time in another layout becomes a cursor as if it were in UTC
             limit += MAX_UTC_OFFSET
-        if not (is_ahead(since.value, limit) or is_unix_time_ahead(since.value, limit)):
+        is_start = since.value == since.start  # the task is meant to wait for that time
+        if is_start or not (is_ahead(since.value, limit) or is_unix_time_ahead(since.value, limit)):
             return
 
         remedy = self.context.refresh
         if since.keyed and not remedy.is_whole:  # a single target cannot be reloaded
             remedy = Rerun("reload", remedy.task, at_site=remedy.at_site)
-        self.context.report(
-            as_warning(
-                f"the cursor of {since.field!r} lies ahead of the API's clock, so the rows up to that time are left "
-                f"out; to copy them, {remedy}"
-            )
-        )
+        problem = f"the cursor of {since.field!r} lies ahead of the API's clock, and hides the rows up to that time"
+        self.context.report(FUTURE_CURSOR.attach(problem, ("to copy them, ", remedy)))
 
-    def _warn_of_times(self, selection: TimeFilter) -> None:
+    def _report_notes(self, selection: TimeFilter) -> None:
         if selection.has_future_records:
             self.context.report(
-                as_warning(
+                as_note(
                     f"rows with a time in the future in {selection.field!r} are left out until that time, because they "
                     "would hide the rows before it; to collect them at once, give every sink a key"
                 )
             )
-        if selection.is_open_ended and selection.layout and self._sends_unformatted("since"):
-            self.context.report(
-                as_warning(
-                    f"the API writes {selection.field!r} in the format {selection.layout!r}, but gets {{since}} as a "
-                    "time like 2024-01-31T10:00:00Z, so it may leave out rows; add the format that it expects, as in "
-                    "{since:%Y-%m-%dT%H:%M:%SZ} or {since:epoch}"
-                )
-            )
-
-    def _warn_of_zone(self, selection: TimeFilter) -> None:
-        """Warn if the API may understand the times in the requests differently than they are meant."""
-        if self.options.timezone is None and self._local_formats and selection.offset:
-            name, form = self._local_formats[0]
-            self.context.report(
-                as_warning(
-                    f"{{{name}:{form}}} is sent in UTC, but the API or the task has times with the offset "
-                    f"{selection.offset}, so rows may be missing; name the API's time zone, for example: "
-                    f'{SetOption("source.timezone", "Asia/Shanghai")}. If it expects UTC, state "UTC"'
-                )
-            )
-        if self.options.timezone is None and any(map(self._sends_in_utc, selection.exceeded_bounds)):
-            self.context.report(
-                as_warning(
-                    f"the range is sent in UTC, but the API has answered with rows whose {selection.field!r} is "
-                    "outside it and has no zone, so rows may be missing; name the zone of these times, for example: "
-                    f'{SetOption("source.timezone", "Asia/Shanghai")}. If they are in UTC, state "UTC"'
-                )
-            )
-        if "since" in self._placeholders and 2 * selection.outside > selection.fetched:
-            self.context.report(
-                as_warning(
-                    f"most rows that the API has sent for {{since}} were dropped, because their {selection.field!r} is "
-                    "outside the requested period, so others may be missing; check the name and the format of the "
-                    "parameter, whether the API also needs {until}, and the option timezone"
-                )
-            )
-
-    def _sends_in_utc(self, placeholder: str) -> bool:
-        """Check whether the placeholder is used, and only in formats that name the zone, such as `epoch`."""
-        is_local = any(name == placeholder for name, _ in self._local_formats)
-        return placeholder in self._placeholders and not (is_local or self._sends_unformatted(placeholder))
-
-    def _sends_unformatted(self, placeholder: str) -> bool:
-        return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)
+        if self._local_formats or selection.outside:
+            for note in list_zone_notes(selection, self.options):
+                self.context.report(note)
 
     async def _read_in_own_spelling(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
-        """Yield the pages from `position` on. Begin again if the first one shows that `{since}` must be another."""
-        sends_since = selection.is_open_ended and "since" in self._placeholders
-        may_begin_again = sends_since and not position and self._levels.is_read_only
-        start = None
-        async with contextlib.aclosing(self._read_batches(selection, position)) as batches:
-            async for batch in batches:
-                if may_begin_again:
-                    start = self._find_better_start(selection, batch.records)
-                    may_begin_again = False
-                if start is not None:
-                    break
-                yield batch
-
-        if start is not None:
+        """Yield the pages from `position` on. Begin again if the first ones show that `{since}` must be another."""
+        may_begin_again = "since" in self._placeholders and not position and self._levels.is_read_only
+        is_first_page = True
+        start: PageState | None = position
+        while start is not None:
             async with contextlib.aclosing(self._read_batches(selection, start)) as batches:
+                start = None
                 async for batch in batches:
+                    if self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
+                        start = {}
+                    elif self._memory and may_begin_again and is_first_page:
+                        is_first_page = False
+                        start = self._find_earlier_start(self._memory, selection, batch.records)
+                    if start is not None:
+                        break
+                    may_begin_again = may_begin_again and not (batch.records or batch.rejected)
                     yield batch
 
-    def _find_better_start(self, selection: TimeFilter, records: Sequence[Record]) -> PageState | None:
+    def _find_earlier_start(self, memory: RunMemory, selection: TimeFilter, rows: Sequence[Record]) -> PageState | None:
         """Return the position at which an incremental run must begin again after this first page, if it must."""
-        assert self._memory is not None
-        if self._memory.rows.lacks_bound(records):
-            self._memory.rows.steps_back = True
+        if not memory.style.is_early and memory.rows.lacks_bound(rows):
+            memory.rows.steps_back = True
             return {}
-        if self._sends_unformatted("since") and (start := selection.respell_start(records)):
+        if self.options.sends_unformatted("since") and (start := selection.respell_start(rows)):
             return {"from": start}
         return None
 
@@ -398,10 +356,11 @@ class HttpSource(
         is_plain_cursor = selection.is_open_ended and selection.field and len(self.options.endpoints) == 1
         answer = CappedAnswer(selection, restart, is_resumed=bool(start)) if is_plain_cursor else None
 
+        may_shift = self._memory is not None and self._memory.style.is_early
         values = self._build_values(now, restart.since if restart else window.since, window.until)
         async with contextlib.aclosing(self._levels.iter_pages(start, values)) as page_steps:
             async for page, page_values, _, after in page_steps:
-                if answer and (problem := answer.explain_broken_restart(page)):
+                if answer and (problem := answer.explain_broken_restart(page, may_shift=may_shift)):
                     self.context.report(
                         MISSING_PAGES.attach(f"the API has cut its results off: {problem}", ASK_FOR_LESS)
                     )
@@ -445,13 +404,15 @@ class HttpSource(
         """Yield the time to collect, in parts that one request may ask for."""
         since = position.get("from", unwrap_cursor(selection.since))
         if selection.is_open_ended and "from" not in position:
-            since = self._widen_bound("since", self._memory.rows.step_back(since) if self._memory else since)
+            since = self._widen_start(self._memory.rows.step_back(since) if self._memory else since)
         until = selection.until
         length = self.options.window
         needs_end = length is not None or "until" in self._placeholders
         if selection.is_open_ended and needs_end:
             until = _format_now_as_cursor(since, now, self.context.clock())
-            if self._sends_unformatted("until"):
+            if self._memory and self._memory.style.format and self.options.sends_unformatted("until"):
+                until = format_timestamp(self.context.clock() + MAX_UTC_OFFSET + 86_400)  # it may be a local date
+            elif self.options.sends_unformatted("until"):
                 until = _spell_end_of_run(until, since, self.context.clock())
             elif is_local_time(since):
                 until = self._zone.to_local_time(until)
@@ -465,6 +426,12 @@ class HttpSource(
         for low, high in cuts:
             after = DONE if high == cuts[-1][1] else {"from": high, "until": until}
             yield TimeWindow(low, high, {"from": low, "until": until}, after)
+
+    def _widen_start(self, since: Any) -> Any:
+        """Return the value for the `{since}` of an incremental run that needs the rows from `since` on."""
+        if self._memory and self._memory.style.is_early and get_domain(since) == INSTANT:
+            return spell_like(move_back(since, MAX_UTC_OFFSET), since)
+        return self._widen_bound("since", since)
 
     def _widen_bound(self, placeholder: str, value: Any) -> Any:
         """Let an incremental run ask for more if its bound would be sent as a local time that occurs twice."""

@@ -29,6 +29,8 @@ TemplateValues = Mapping[str, Any]
 """Placeholder -> value. None: it has no value in this request."""
 TIME_ZONE = "time zone"
 """The key in `TemplateValues` for the `ApiZone` in which times are formatted. Without it they are in UTC."""
+OWN_FORMAT = "own format"
+"""The key in `TemplateValues` for the format of a `{since}` or `{until}` that has none."""
 
 _PLACEHOLDER = re.compile(
     r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until|utf8\.(?:[0-9a-f]{2})*)"
@@ -193,6 +195,8 @@ def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
         return bytes.fromhex(name.removeprefix("utf8.")).decode(errors="replace")
 
     value = values.get(name)
+    if form is None and name in ("since", "until") and ordering.get_domain(value) == ordering.INSTANT:
+        form = values.get(OWN_FORMAT) or None
     if name == "cursor" and form is not None and not is_time_format(form):
         first = int(form) if re.fullmatch(r"0|-?[1-9][0-9]{0,17}", form) else form
         return first if value is None else value
@@ -210,8 +214,8 @@ def _format_time(value: Any, form: str, zone: ApiZone, *, placeholder: str) -> i
         raise Permanent(f"{placeholder}: {value!r} is not a time; leave out the format", code="format")
 
     nanoseconds: int = key[1]
-    if form in ("epoch", "epoch_ms"):
-        return nanoseconds // (10**9 if form == "epoch" else 10**6)
+    if form in EPOCHS:
+        return nanoseconds // EPOCHS[form]
 
     moment = EPOCH + timedelta(microseconds=nanoseconds // 1000)
     if is_in_utc:

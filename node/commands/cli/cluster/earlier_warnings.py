@@ -23,6 +23,8 @@ _WARNINGS = {
     outcomes.ERROR_PAGE: "rows may be missing: the response has none",
     outcomes.INCOMPLETE_ANSWER: "answer lacks rows|rows may be missing: the API has truncated",
     outcomes.MISSING_PAGES: "rows may be missing: |the pages ended after",
+    outcomes.SHIFTED_PERIOD: "is sent in UTC, but the API has answered",
+    outcomes.FUTURE_CURSOR: "lies ahead of the API's clock|in the future in .* which becomes the cursor",
     outcomes.CRAWL_LIMIT: "a list was not followed further after",
     outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete",
     outcomes.ERROR_DOWNLOAD: r"downloads such as \S+ are web pages",

@@ -56,9 +56,11 @@ def test_no_cursor_is_invented(api: Api, start: tuple[str, ...], first: str) -> 
         return api.queries
 
     assert list_queries() == [first, first]
-    assert list_queries() == ["since=7"]
+    overlap = [first or "since=6"]  # from the start, or from the oldest row
+    assert list_queries() == overlap
     shutil.rmtree(locate_state())
-    assert list_queries() == ["since=7"]
+    assert list_queries() == overlap
+    assert list_queries("--set", "incremental.lag=0") == ["since=7"]
     assert list_queries("--reload") == [first, first]
     assert list_queries("--full-refresh", "--yes") == [first, first]
 

@@ -40,13 +40,14 @@ class LocalApi(ThreadingHTTPServer):
         start = datetime.fromisoformat(first_day).replace(tzinfo=UTC) - timedelta(days=1)
         self.times = [(start + timedelta(minutes=20 * n)).astimezone(ZoneInfo(zone)) for n in range(72 * (days + 2))]
 
-    def copy(self, source: dict[str, Any], **task: Any) -> list[str]:
-        """Append to out.db, so that a row that is read twice shows. Returns the warnings."""
+    def copy(self, source: dict[str, Any], *, code: int = 0, **task: Any) -> list[str]:
+        """Append to out.db, so that a row that is read twice shows. Returns the warnings and the error."""
         source = {"plugin": "http", "url": f"http://127.0.0.1:{self.server_port}/t", "next": "", **source}
         sink = {"plugin": "sqlite", "path": "out.db", "table": "t", "mode": "append"}
         Path("task.toml").write_text(format_task_file({"source": source, "sink": sink, **task}))
         self.queries.clear()
-        return read_result("task.toml").warnings
+        result = read_result("task.toml", code=code)
+        return [*result.warnings, result.error.message] if result.error else result.warnings
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -117,31 +118,60 @@ def test_incremental_runs_miss_no_row(api: LocalApi, zone: str, layout: str, win
         assert read_ids() == [number for number, time in enumerate(api.times) if str(time.date()) >= "2024-10-26"]
 
 
-def test_a_range_in_another_zone_is_asked_for_in_utc_and_warns(api: LocalApi) -> None:
+def test_a_range_in_another_zone_is_asked_for_in_utc_and_stops(api: LocalApi) -> None:
     api.fill("Asia/Shanghai", "2024-03-01", 1)
     api.layout = LOCAL
     section = {"field": "at", "from": "2024-03-02T00:00:00+08:00", "to": "2024-03-02T06:00:00+08:00"}
-    warnings = " ".join(api.copy({"params": DAY}, mode="range", range=section))
+    (error,) = api.copy({"params": DAY}, mode="range", range=section, code=1)
     assert api.queries[-1] == {"day": "2024-03-01"}
-    assert "offset +08:00" in warnings
-    assert "most rows" in warnings
+    assert "shifted-period" in error
 
 
 @pytest.mark.parametrize("zone", ["Asia/Shanghai", "America/Lima", "UTC"])
-def test_a_range_in_unix_times_warns_if_the_rows_have_local_times(api: LocalApi, zone: str) -> None:
+def test_a_range_in_unix_times_stops_if_the_rows_have_local_times(api: LocalApi, zone: str) -> None:
     api.fill(zone, "2024-03-01", 2)
     api.layout = LOCAL
     source = {"params": {"start": "{since:epoch}", "end": "{until:epoch}"}}
     section = {"field": "at", "from": "2024-03-01", "to": "2024-03-03", "step": "day"}
-    warnings = " ".join(api.copy(source, mode="range", range=section))
-    assert ("timezone" in warnings) == (zone != "UTC")
+    said = api.copy(source, mode="range", range=section, code=0 if zone == "UTC" else 1)
+    assert ["timezone" in text for text in said] == ([] if zone == "UTC" else [True])
 
 
-def test_stating_utc_ends_the_warning_and_keeps_the_cursor(api: LocalApi) -> None:
+def test_a_range_is_complete_if_the_api_ignores_its_bounds(api: LocalApi) -> None:
+    api.fill("Asia/Shanghai", "2024-03-01", 4)
+    api.layout = LOCAL
+    section = {"field": "at", "from": "2024-03-01", "to": "2024-03-02"}
+    assert api.copy({"params": {"other": "{since:epoch}"}}, mode="range", range=section) == []
+    assert len(read_ids()) == 72
+
+
+@pytest.mark.parametrize(
+    ("zone", "layout", "params"),
+    [
+        ("Asia/Shanghai", LOCAL, {"start": "{since:epoch}"}),
+        ("Asia/Shanghai", GERMAN, {"start": "{since:epoch}"}),
+        ("UTC", LOCAL, {"start": "{since:epoch}"}),
+        ("America/Lima", OFFSET, {"since": PERIOD["since"]}),
+    ],
+)
+def test_incremental_runs_miss_no_row_in_an_unknown_zone(
+    api: LocalApi, zone: str, layout: str, params: dict[str, str]
+) -> None:
+    api.fill(zone, "2024-03-21", 1)
+    api.layout = layout
+    times = api.times
+    for count in (100, 103, len(times)):
+        api.times = times[:count]
+        assert api.copy({"params": params}, mode="incremental", incremental={"field": "at"}) == []
+        assert read_ids() == list(range(count))
+    assert len(api.queries) == 1
+
+
+def test_stating_utc_ends_the_early_start_and_keeps_the_cursor(api: LocalApi) -> None:
     api.fill("Asia/Shanghai", "2024-03-01", 1)
     source = {"params": {"since": PERIOD["since"]}}
     task: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "at"}}
-    assert "timezone" in " ".join(api.copy(source, **task))
+    assert api.copy(source, **task) == []
     assert api.copy({**source, "timezone": "UTC"}, **task) == []
     assert api.queries == [{"since": api.times[-1].astimezone(UTC).strftime(LOCAL)}]
     assert read_ids() == list(range(len(api.times)))

@@ -22,12 +22,13 @@ __all__ = ["api"]
 pytestmark = pytest.mark.slow
 
 
-def copy(source: str, *options: str, mode: str = "upsert") -> str:
+def copy(source: str, *options: str, mode: str = "upsert", code: int = 0, shows_notes: bool = False) -> str:
     """Copy into out.db, from a fresh home folder so that the state comes from the sink. Returns the warnings."""
     shutil.rmtree(locate_state(), ignore_errors=True)
     key = ["--key", "id"] if mode == "upsert" else []
-    done = run_copy(source, "out.db", "--incremental", "at", "--write-mode", mode, "--quiet", *key, *options)
-    assert done.returncode == 0, done.stderr
+    quiet = [] if shows_notes else ["--quiet"]
+    done = run_copy(source, "out.db", "--incremental", "at", "--write-mode", mode, *quiet, *key, *options)
+    assert done.returncode == code, done.stderr
     return done.stdout + done.stderr
 
 
@@ -70,11 +71,13 @@ def test_the_steps_of_a_range_keep_its_spelling(api: Api) -> None:
     assert read_ids() == [1, 2, 3]
 
 
-def test_a_layout_that_cannot_be_sent_back_is_named(api: Api) -> None:
-    api.rows = [{"id": 1, "at": "2024/06/21 10:00:00"}]
-    assert "add the format" in copy(api.url, *SINCE)
-    Path("out.db").unlink()
-    assert copy(api.url, "--set", "source.params.since={since:%Y/%m/%d %H:%M:%S}") == ""
+@pytest.mark.parametrize("since", ["{since}", "{since:%Y/%m/%d %H:%M:%S}"])
+def test_a_layout_is_sent_back(api: Api, since: str) -> None:
+    for number in (1, 2):
+        api.rows.append({"id": number, "at": f"2024/06/2{number} 10:00:00"})
+        assert copy(api.url, "--set", f"source.params.since={since}", mode="append") == ""
+    assert api.queries[-1] == {"since": "2024/06/21 10:00:00"}
+    assert read_ids() == [1, 2]
 
 
 Insert = Callable[[int, datetime], object]
@@ -160,7 +163,7 @@ def test_an_api_row_from_the_future_hides_nothing(api: Api, mode: str, skew: int
     api.skew = timedelta(hours=skew)
     add_row(1, -1)
     add_row(2, 5)
-    assert ("in the future" in copy(api.url, *SINCE, mode=mode)) == (mode == "append")
+    assert ("in the future" in copy(api.url, *SINCE, mode=mode, shows_notes=True)) == (mode == "append")
     add_row(3, 0)
     copy(api.url, *SINCE, mode=mode)
     assert read_ids() == ([1, 3] if mode == "append" else [1, 2, 3])
@@ -170,7 +173,7 @@ def test_an_api_row_from_the_future_hides_nothing(api: Api, mode: str, skew: int
     assert read_ids() == [1, 2, 3]
 
 
-def test_a_cursor_in_the_future_is_named_until_a_reload(api: Api) -> None:
+def test_a_cursor_in_the_future_stops_until_a_reload(api: Api) -> None:
     """A clock that is corrected leaves the cursor where version 3.1.0 left it after a row from the future."""
     now = datetime.now(UTC)
     api.skew = timedelta(hours=6)
@@ -179,7 +182,7 @@ def test_a_cursor_in_the_future_is_named_until_a_reload(api: Api) -> None:
 
     api.skew = timedelta()
     api.rows.append({"id": 2, "at": f"{now - timedelta(hours=2):%FT%TZ}"})
-    assert "to copy them, repeat the command with --reload" in copy(api.url, *SINCE)
+    assert "to copy them, repeat the command with --reload" in copy(api.url, *SINCE, code=1)
     assert copy(api.url, *SINCE, "--reload") == ""
 
     api.rows.append({"id": 3, "at": f"{now - timedelta(hours=1):%FT%TZ}"})
@@ -192,7 +195,7 @@ def test_a_unix_time_from_the_future_hides_nothing(api: Api, mode: str, units: i
     """At first the API has only the row from the future."""
     for number, hours in ((1, 5), (2, -2), (3, -1)):
         api.rows.append({"id": number, "at": int((datetime.now(UTC) + timedelta(hours=hours)).timestamp()) * units})
-        assert ("in the future" in copy(api.url, *SINCE, mode=mode)) == (mode == "append")
+        assert ("in the future" in copy(api.url, *SINCE, mode=mode, shows_notes=True)) == (mode == "append")
     assert read_ids() == ([2, 3] if mode == "append" else [1, 2, 3])
 
     api.skew = timedelta(hours=6)
