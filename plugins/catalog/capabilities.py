@@ -483,12 +483,6 @@ class DeletesByKey(Capability):
         """Delete or mark the task's own rows with these keys. Raises Permanent if a newer run has begun."""
 
 
-class ReadsParents(Capability):
-    """The source may read a list for each parent record. `shares_cursor`: `collect` has done so with one cursor."""
-
-    shares_cursor: bool = False
-
-
 class ChecksFirstRequest(Capability):
     """The source is an API, which may refuse any request but that of a run. So `check_connection` proves little."""
 
@@ -573,7 +567,7 @@ class TransformsManyRuns(Capability):
 
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsEncodedRows,
-    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
+    ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
     ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites,
 )  # fmt: skip

@@ -36,6 +36,7 @@ Below them:
     selection   leaves out records that the run did not ask for
     run_memory  carries what an incremental run has learned to the next one
     known_rows  leaves out the rows at the cursor and below it that the sinks have
+    known_parents finds the parents that no earlier run has read
     request_times chooses the layout of `{since}`, and sends it early if the API's zone is unknown
     range_zones doubts a range that the API seems to understand in another zone
     time_zone   converts bounds and cursors to the API's local time

@@ -3,13 +3,13 @@
 The endpoints of a task are levels: the outermost parent is level 0, the source itself is the last one. Positions nest
 in the same way. A position of level 0 is the state of a page. On every other level it also has `parent`, the values
 of the parent record that its URL needs, and `then`, the position of the next parent on the level above (None: there
-is none).
+is none). A parent may be read for several periods. `periods` in `then` lists those that are still to come.
 """
 
 import asyncio
 import functools
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
@@ -31,6 +31,8 @@ DEFAULT_CONCURRENCY = 5
 
 Parent = tuple[dict[str, Any] | None, PageState | None, PageState]
 """The values of a parent, the position of the next one, and the page at which to start."""
+ListPeriods = Callable[[Sequence[dict[str, Any]], TemplateValues], list[list[dict[str, Any]]]]
+"""Takes the parents of a page and the values of the run. Returns the periods of each parent, as values to add."""
 
 
 class PageStep(NamedTuple):
@@ -79,8 +81,8 @@ class NestedEndpoints:
             inner = {name.removeprefix("parent.") for name in self._needs[depth] if _is_of_grandparent(name)}
 
         self.dropped: list[Dropped] = []
-        self.has_parent_list = len(levels) > 1 and levels[0].repeatable
-        """The parents are a list, such as of accounts. A POST with a single result orders a report instead."""
+        self.list_periods: ListPeriods | None = None
+        """If set, it decides how the parents of the last level are read. Otherwise each is read once."""
 
     @property
     def is_read_only(self) -> bool:
@@ -228,11 +230,15 @@ class NestedEndpoints:
 
         last = above.get("last")
         skip = above.get("skip", 0)
-        async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last"), values)) as pages:
+        within = omit_keys(above, "periods")
+        for parent in _iter_periods(above.get("periods", ()), within, within):
+            yield parent
+
+        async with aclosing(self._iter_level(depth - 1, omit_keys(above, "skip", "last", "periods"), values)) as pages:
             async for page, outer, page_state, after in pages:
                 parents = [self._extract_parent_values(depth, record, outer) for record in page.items]
-                if depth == 1 and (len(parents) > 1 or page.next is not None):
-                    self.has_parent_list = True
+                is_innermost = depth == len(self._levels) - 1
+                periods = self.list_periods(parents, values) if self.list_periods and is_innermost else None
 
                 # The page may have changed since the position was stored, so the last parent counts before its index.
                 first = parents.index(last) + 1 if last in parents else skip
@@ -240,10 +246,10 @@ class NestedEndpoints:
                 skip = 0
 
                 for index, parent_values in enumerate(parents[first:], first + 1):
-                    if index < len(parents):
-                        yield parent_values, {**page_state, "skip": index, "last": parent_values}, {}
-                    else:
-                        yield parent_values, after, {}
+                    then = {**page_state, "skip": index, "last": parent_values}
+                    own_periods = periods[index - 1] if periods else [{}]
+                    for parent in _iter_periods(own_periods, then, then if index < len(parents) else after):
+                        yield parent
                 if first >= len(parents):
                     yield None, after, {}
 
@@ -257,6 +263,13 @@ class NestedEndpoints:
             else:
                 extracted[name] = Selector(path).search_document(record)
         return extracted
+
+
+def _iter_periods(periods: Sequence[dict[str, Any]], within: PageState, then: PageState | None) -> Iterator[Parent]:
+    """Yield the `last` parent of the position `within` once for each period. `then`: the position after them."""
+    for count, period in enumerate(periods, 1):
+        rest = periods[count:]
+        yield {**within["last"], **period}, {**within, "periods": rest} if rest else then, {}
 
 
 def _is_of_grandparent(placeholder: str) -> bool:

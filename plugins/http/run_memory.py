@@ -13,7 +13,9 @@ from typing import Any
 import msgspec
 
 from collect_node._plugin.final_state import FINAL_STATE_KEY, KNOWN_ROWS_KEY
+from collect_node._plugin.notices import as_note
 from collect_node.plugin import Batch, CollectContext, PluginContext
+from plugins.http.known_parents import MAX_PARENTS, KnownParents, NotedParents, list_parent_placeholders
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
 from plugins.http.options import HttpOptions
 from plugins.http.request_times import TimeStyle, choose_style
@@ -21,7 +23,8 @@ from plugins.http.selection import TimeFilter
 from plugins.http.template import find_placeholders
 
 STYLE_KEY = "time style"
-KEYS = (KNOWN_ROWS_KEY, STYLE_KEY)
+PARENTS_KEY = "known parents"
+KEYS = (KNOWN_ROWS_KEY, STYLE_KEY, PARENTS_KEY)
 
 
 def select_entries(source_state: Mapping[str, Any]) -> dict[str, Any]:
@@ -35,6 +38,7 @@ class RunMemory:
     Attributes:
         context: The context of the shard, with the bound from which the run really reads.
         rows: The rows that the sinks have. It exists after `start`.
+        parents: The parents that have been read; None if the source has no list of them, or must not note it.
         style: How `{since}` is sent.
 
     """
@@ -51,6 +55,7 @@ class RunMemory:
         self._stored: Mapping[str, Any] = context.shard.start or request.source_state
         self._hasher = _build_hasher(plugin, request.stream, request.since.field, options)
         self._noted = load_noted_rows(request.since, self._stored.get(KNOWN_ROWS_KEY))
+        self.parents = self._load_parents()
         self._has_seen_time = False
         # A cursor in the standard form is an example too. A stated zone may be newer than the stored style.
         style = msgspec.convert(self._stored.get(STYLE_KEY), TimeStyle | None)
@@ -61,6 +66,17 @@ class RunMemory:
         request = msgspec.structs.replace(request, since=lower_bound(request.since, self._noted))
         self.context = msgspec.structs.replace(context, request=request)
 
+    def _load_parents(self) -> KnownParents | None:
+        names = list_parent_placeholders(self._options)
+        if not names:
+            return None
+        # A digest would confirm a guess at a parent's key, which a row may have under either name.
+        added = [field for field, text in self._options.add_fields.items() if find_placeholders(text).keys() & names]
+        if any(map(self._hasher.is_hidden, [*added, *(name.rpartition(".")[2] for name in names)])):
+            return None
+        noted = msgspec.convert(self._stored.get(PARENTS_KEY), NotedParents | None)
+        return KnownParents(self._since, self._options, self._hasher, noted)
+
     def start(self, selection: TimeFilter, began: float, progress: Mapping[str, Any]) -> None:
         """Begin to read. `began`: the start of the run. `progress`: the entries in the position that it resumes."""
         self.rows = KnownRows(
@@ -68,6 +84,8 @@ class RunMemory:
         )
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
+        if self.parents and PARENTS_KEY in progress:
+            self.parents.resume(*progress[PARENTS_KEY])
         if STYLE_KEY in progress:  # the pages so far belong to requests in this style
             self.style = self._next_style = msgspec.convert(progress[STYLE_KEY] or {}, TimeStyle)
 
@@ -85,8 +103,17 @@ class RunMemory:
         self.style = self._next_style
         return True
 
+    def forget_pages(self) -> None:
+        """Prepare to begin again, after pages without rows."""
+        if self.parents:
+            self.parents.resume()
+
     def pass_page(self, batch: Batch) -> Iterator[Batch]:
         """Take the next page, and yield those that may go to the sinks, each with the entries in its position."""
+        # A page may wait for later ones, so its parents are fixed now.
+        if "done" not in batch.end:
+            batch.end["chosen"].append({PARENTS_KEY: self.parents.encode_progress()} if self.parents else {})
+
         for page in self.rows.select_rows(batch, is_last="done" in batch.end):
             is_last = "done" in page.end
             entries = {
@@ -94,10 +121,20 @@ class RunMemory:
                 STYLE_KEY: msgspec.to_builtins(self._next_style if is_last else self.style) or None,
             }
             if not is_last:
-                page.end = {**page.end, "chosen": [*page.end["chosen"], entries]}
-            elif changed := {key: entry for key, entry in entries.items() if entry != self._stored.get(key)}:
+                page.end["chosen"][-1] |= entries
+            elif changed := self._select_changes(entries):
                 page.end = {**page.end, FINAL_STATE_KEY: changed}
             yield page
+
+    def _select_changes(self, entries: dict[str, Any]) -> dict[str, Any]:
+        if self.parents:
+            entries = entries | {PARENTS_KEY: self.parents.encode_notes()}
+        changed = {key: entry for key, entry in entries.items() if entry != self._stored.get(key)}
+        if self.parents and self.parents.is_full and PARENTS_KEY in changed:
+            self._plugin.report(
+                as_note(f"with more than {MAX_PARENTS:,} parents, a new one is read only from the cursor on")
+            )
+        return changed
 
 
 def _build_hasher(plugin: PluginContext, stream: str, field: str, options: HttpOptions) -> RowHasher:

@@ -119,8 +119,8 @@ class TimeFilter:
         start = spell_like(self.since if future.has_zone(example) else local_start, example)
         return None if start == self.since else start
 
-    def filter_batch(self, batch: Batch) -> None:
-        """Leave out the records of a batch that the run did not ask for."""
+    def filter_batch(self, batch: Batch, *, is_new_parent: bool = False) -> None:
+        """Leave out the records of a batch that the run did not ask for. A new parent's count from the task's start."""
         if not batch.records:
             return
         times = get_column(batch.records, self.field) if self.field else list(batch.records[0].values())
@@ -134,9 +134,23 @@ class TimeFilter:
         if self.is_open_ended and not self._server_filters:
             values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
             self._highest = self._highest.include_values(values)
-        batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
+        record_filter = self._start_filter if is_new_parent else self._filter
+        batch.records, batch.dropped = record_filter.filter_records(list(batch.records))
         if self._server_filters and not self.is_open_ended:
             self._count_outside(times, kept=len(batch.records))
+
+    @functools.cached_property
+    def _start_filter(self) -> selection.RecordFilter:
+        """The filter that the first run of the task has had."""
+        request = self._context.request
+        assert request.since is not None
+        since = replace(request.since, value=self.convert_bound(request.since.start), inclusive=True)
+        context = replace(self._context, request=replace(request, since=since))
+        record_filter = selection.build_record_filter(context, None, {self.field: self.layout} if self.layout else {})
+        assert record_filter is not None
+        if self._server_filters or since.keyed:
+            record_filter.keep_missing_values()
+        return record_filter
 
     def learn_layout(self, records: Sequence[Record]) -> None:
         """Find out how the field is written, unless an earlier page has shown that."""

@@ -11,6 +11,7 @@ API has cut its results off; see `plugins.http.caps`. An incremental run adds wh
 """
 
 import contextlib
+import functools
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -47,12 +48,12 @@ from plugins.catalog.capabilities import (
     ChoosesOptions,
     DefaultsToUtc,
     HandlesFutureTimes,
-    ReadsParents,
 )
 from plugins.http.caps import RESTART_KEY, CappedAnswer, Restart
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import ApiPage, EndpointReader
+from plugins.http.known_parents import KnownParents
 from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
@@ -65,6 +66,8 @@ from plugins.http.time_zone import ApiZone, is_local_time
 from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
 
 DONE: PageState = {"done": True}
+NEW_PARENT = "new parent"
+"""The key in the values of a page whose parent no earlier run has read."""
 
 
 class TimeWindow(NamedTuple):
@@ -76,9 +79,7 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(
-    Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutureTimes, ChecksFirstRequest, DefaultsToUtc
-):
+class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, ChecksFirstRequest, DefaultsToUtc):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -223,8 +224,6 @@ class HttpSource(
                     position = page.end
                     yield page
 
-        # With a list of parents, such as accounts, all of them move the same cursor. The node warns of that.
-        self.shares_cursor = self._levels.has_parent_list
         if context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()
         self._report_notes(selection)
@@ -245,7 +244,29 @@ class HttpSource(
         selection = self._build_time_filter(self._memory.context, layout=layout)
         progress = chosen[-1] if len(chosen) > len(self._choices) else {}
         self._memory.start(selection, datetime.fromisoformat(began).timestamp(), progress)
+        if self._memory.parents:
+            self._levels.list_periods = functools.partial(
+                self._list_periods, self._memory.parents, context.request.since
+            )
         return selection, began
+
+    def _list_periods(
+        self, known: KnownParents, since: Since, parents: Sequence[dict[str, Any]], values: TemplateValues
+    ) -> list[list[dict[str, Any]]]:
+        """Let the new ones among the parents of a page be read from the start of the task; see `ListPeriods`."""
+        are_new = known.find_new_parents(parents)
+        if not any(are_new):
+            return [[{}]] * len(parents)
+
+        start = unwrap_cursor(since.start)
+        if start is not None:
+            start = self._zone.to_local_time(start) if is_local_time(values["since"]) else start
+            start = self._widen_start(spell_like(start, values["since"]))
+        periods = [{"since": start, NEW_PARENT: True}]
+        if self.options.window is not None and start is not None:
+            windows = self._split_window(start, values["since"], self.options.window)
+            periods = [*({"since": low, "until": high, NEW_PARENT: True} for low, high in windows), {NEW_PARENT: True}]
+        return [periods if is_new else [{}] for is_new in are_new]
 
     def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
         """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""
@@ -312,7 +333,8 @@ class HttpSource(
                     elif self._memory and may_begin_again and is_first_page:
                         is_first_page = False
                         start = self._find_earlier_start(self._memory, selection, batch.records)
-                    if start is not None:
+                    if self._memory and start is not None:
+                        self._memory.forget_pages()
                         break
                     may_begin_again = may_begin_again and not (batch.records or batch.rejected)
                     yield batch
@@ -396,7 +418,9 @@ class HttpSource(
         if self.options.add_fields and batch.records:
             more = render_template(self.options.add_fields, values)
             batch.records = [{**record, **more} for record in batch.records]
-        selection.filter_batch(batch)
+        selection.filter_batch(batch, is_new_parent=NEW_PARENT in values)
+        if self._memory and self._memory.parents:
+            self._memory.parents.note_parent(values)
         batch.dropped = [*batch.dropped, *self._levels.dropped]
         self._levels.dropped.clear()
 

@@ -4,9 +4,6 @@ A new column may have values in the rows that were copied before. If the source 
 with those of the last published run. If the source finds such a value, the warning lasts until a reload. If it cannot
 tell, only that run warns. The fields of other sources vary from record to record, so there only the run warns in which
 a sink adds the column.
-
-A new parent of a source that `ReadsParents` may have old records. Parents are not remembered, so a later run cannot
-tell whether it has missed any. Only the first run warns.
 """
 
 import textwrap
@@ -95,18 +92,6 @@ def _list_empty_fields(info: JobInfo) -> list[str]:
     if draft := (info.job.bookmarks or {}).get(info.stream_name):
         names += draft.empty_fields
     return names
-
-
-def warn_of_shared_cursor(info: JobInfo, notices: JobNotices) -> None:
-    job = info.job
-    has_earlier_run = job.cursor is not None or bool(job.past and job.past.last_run)
-    if job.since is not None and not has_earlier_run:
-        _warn_of_gap(
-            info,
-            notices,
-            "all parents share one cursor, so the older rows of a new parent are left out",
-            f" ([targets] has one for each); to copy them, {info.suggest_reload()}",
-        )
 
 
 def _warn_of_gap(info: JobInfo, notices: JobNotices, gap: str, remedy: str) -> None:

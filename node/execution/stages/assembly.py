@@ -28,7 +28,6 @@ from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
 from node.execution.stages.transforming import TransformStage
-from plugins.catalog.capabilities import ReadsParents
 from plugins.catalog.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
@@ -62,7 +61,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         SharedNamesStage: info.captures_changes,
         MirrorStage: info.captures_changes and not info.writes_to_buffer,
         TableStopsStage: info.source_class.captures_changes,
-        CursorStage: job.cursor is not None or bool(job.notes) or issubclass(info.source_class, ReadsParents),
+        CursorStage: job.cursor is not None or bool(job.notes),
     }
     return [stage for stage in is_needed if is_needed[stage]]
 

@@ -26,6 +26,7 @@ class Runs:
         self.api = api
         api.handler = self._serve_page
         self.rows: list[Record] = []
+        self.parents: list[Record] = []
         self.page_size = 3
         self.has_links = True
         self.descends = False
@@ -46,6 +47,8 @@ class Runs:
         return str(row["at"]) > since or (str(row["at"]) == since and not self.excludes_since)
 
     async def _serve_page(self, request: web.Request) -> web.Response:
+        if request.path == "/parents":
+            return web.json_response(self.parents)
         rows = [row for row in self.rows if self.selects(request, row)]
         rows.sort(key=lambda row: row["at"])
         if self.descends:

@@ -190,7 +190,7 @@ def test_a_new_column_of_a_folder_needs_a_refresh_or_can_be_dismissed() -> None:
     assert read_result(*arguments, *dismiss_warning(warning)).warnings == []
 
 
-async def test_an_api_warns_of_a_new_field_and_of_the_cursor_that_its_parents_share() -> None:
+async def test_an_api_warns_of_a_new_field_and_reads_a_new_parent_whole() -> None:
     pages: dict[str, Any] = {"/all": [{"id": "a"}], "/a": [{"id": 5, "at": 5}], "/b": [{"id": 2, "at": 2}]}
 
     async def serve_page(request: web.Request) -> web.Response:
@@ -205,14 +205,14 @@ async def test_an_api_warns_of_a_new_field_and_of_the_cursor_that_its_parents_sh
     api.handler = serve_page
     await api.start()
     try:
-        (shared,) = await list_warnings()
-        assert re.search(r"parents share one cursor.*--reload", shared)
         assert await list_warnings() == []
-        assert await list_warnings("--full-refresh", "--yes", *dismiss_warning(shared)) == []
+        assert await list_warnings() == []
+        assert await list_warnings("--full-refresh", "--yes") == []
         pages["/all"].append({"id": "b"})
         pages["/a"].append({"id": 6, "at": 6, "currency": "EUR"})
         (column,) = await list_warnings()
         assert "currency" in column
+        assert read_ids() == [2, 5, 6]
         assert await list_warnings("--reload") == []
     finally:
         await api.server.close()

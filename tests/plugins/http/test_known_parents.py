@@ -1,0 +1,85 @@
+"""A parent that no earlier run has read gives its older rows too, and the others give none again."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+from aiohttp import web
+
+from collect_node.plugin import Record
+from plugins.http import known_parents
+from tests.plugins.http.incremental_runs import Runs
+from tests.plugins.http_server import serve_api
+
+pytestmark = pytest.mark.costly
+
+
+def selects_by_parent(request: web.Request, row: Record) -> bool:
+    query = request.query
+    is_own = query["of"] in (row["of"], *map(str, range(9)))  # a number is a token, which gives all rows
+    return is_own and bool(query.get("since", "") <= row["at"] < query.get("until", "z"))
+
+
+@pytest.fixture
+async def runs() -> AsyncIterator[Runs]:
+    async with serve_api() as api:
+        runs = Runs(api)
+        runs.selects = selects_by_parent
+        parent = {"url": api.build_url("/parents"), "next": ""}
+        runs.options = {"params": {"since": "{since}", "of": "{parent.id}"}, "parent": parent}
+        yield runs
+
+
+def add_parent(runs: Runs, name: str, month: int) -> None:
+    runs.parents.insert(0, {"id": name})
+    runs.rows += [{"id": f"{name}{day}", "of": name, "at": f"2023-{month:02}-0{day}T10:00:00Z"} for day in range(1, 6)]
+
+
+def list_ids(rows: list[Record]) -> list[str]:
+    return sorted(row["id"] for row in rows)
+
+
+@pytest.mark.parametrize("interrupts_after", [None, 1, 2, 3])
+@pytest.mark.parametrize("window", [None, "90d"])
+async def test_a_new_parent_is_read_once_from_the_start(
+    runs: Runs, window: str | None, interrupts_after: int | None
+) -> None:
+    runs.start = "2023-01-03T00:00:00Z"
+    if window:
+        runs.options["window"] = window
+        runs.options["params"]["until"] = "{until}"
+    add_parent(runs, "a", 7)
+    await runs.run(interrupts_after=interrupts_after)
+    add_parent(runs, "b", 1)
+    add_parent(runs, "c", 5)
+    await runs.run(interrupts_after=interrupts_after)
+
+    assert await runs.run() == []
+    assert min(filter(None, runs.list_bounds())) > "2023-07"
+    assert list_ids(runs.stored) == list_ids([row for row in runs.rows if row["at"] > runs.start])
+
+
+async def test_the_parents_of_a_cursor_without_notes_count_as_known(runs: Runs) -> None:
+    add_parent(runs, "a", 7)
+    runs.cursor = runs.rows[-1]["at"]
+    assert await runs.run() == []
+    add_parent(runs, "b", 1)
+    assert list_ids(await runs.run()) == ["b1", "b2", "b3", "b4", "b5"]
+
+
+@pytest.mark.parametrize("sink", ["append", "table"])
+async def test_a_token_is_no_new_parent(runs: Runs, sink: str) -> None:
+    runs.sink = sink
+    add_parent(runs, "a", 7)
+    for token in range(3):
+        runs.parents = [{"id": token}]
+        await runs.run()
+    assert len(runs.stored) == 5
+
+
+async def test_too_many_parents_are_not_remembered(runs: Runs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(known_parents, "MAX_PARENTS", 2)
+    for name in "abc":
+        add_parent(runs, name, 7)
+    await runs.run()
+    assert await runs.run() == []
+    assert runs.state["known parents"] == {"is_full": True}
