@@ -21,6 +21,7 @@ from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, 
 from node.execution.stages.choices import ChoicesStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
+from node.execution.stages.future_rows import FutureRowsStage, holds_future_rows
 from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyless_table
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.lone_messages import LoneMessageStage, may_store_message
@@ -45,6 +46,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
     info = plugins.info
     job = info.job
     is_needed = {
+        FutureRowsStage: holds_future_rows(info),
         RateLimitStage: info.needs_rate_limit,
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(info),

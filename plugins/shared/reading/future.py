@@ -5,8 +5,8 @@ source distinguishes the highest value from the *present* one: the highest value
 
 - If every sink has a key, a run collects all rows, and the cursor stays at the present value.
 - Otherwise a database notes the rows from the present value on as an overlap; see `plugins.shared.reading.boundary`.
-- An API cannot note rows, so it leaves them to a later run; see `plugins.http.selection`.
-- For any other source the node warns.
+- An API leaves them to a later run; see `plugins.http.selection`. For most other sources the node does that.
+- A file may never be read again, so its run stops.
 """
 
 import re

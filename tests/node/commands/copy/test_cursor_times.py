@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import pyarrow as pa
 import pytest
 
+import collect_node
 from tests.node.commands.copy.conftest import locate_state, run_copy
 from tests.node.commands.copy.sqlite_files import query_sqlite
 from tests.node.commands.copy.timed_api import Api, api, read_ids
@@ -204,16 +206,38 @@ def test_a_unix_time_from_the_future_hides_nothing(api: Api, mode: str, units: i
 
 
 @pytest.mark.parametrize("layout", ["%FT%TZ", "%d/%b/%Y:%T +0000"])
-def test_a_future_row_of_a_replaced_file_hides_nothing_or_is_named(layout: str) -> None:
+def test_a_future_row_of_a_replaced_file_hides_nothing_or_stops(layout: str) -> None:
     def export(*hours: int) -> None:
         now = datetime.now(UTC)
         lines = [f"{number + 10},{now + timedelta(hours=number):{layout}}\n" for number in hours]
         Path("t.csv").write_text("id,at\n" + "".join(lines))
 
     export(-2, 5)
-    assert "in the future" in copy("t.csv", mode="append")
+    assert "future-cursor" in copy("t.csv", mode="append", code=1)
+    assert "warning" not in copy("t.csv", "--set", "expect.dismiss=future-cursor", mode="append")
     Path("out.db").unlink()
     assert copy("t.csv") == ""
     export(-1, -2, 5)
     copy("t.csv")
     assert read_ids() == [8, 9, 15]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("convert", [list, pa.Table.from_pylist])
+def test_a_future_row_from_python_waits_and_hides_nothing(convert: Callable[[Any], Any]) -> None:
+    now = datetime.now(UTC)
+    rows = [{"id": 1, "at": now - timedelta(hours=2)}, {"id": 3, "at": now + timedelta(hours=5)}]
+
+    def copy_rows() -> list[str]:
+        return collect_node.copy(
+            convert(rows), "out.db", sink_table="t", incremental="at", write_mode="append"
+        ).warnings
+
+    assert "in the future" in copy_rows()[0]
+    rows.append({"id": 2, "at": now - timedelta(hours=1)})
+    copy_rows()
+    assert read_ids() == [1, 2]
+
+    rows[1]["at"] = now  # its time has come
+    assert copy_rows() == []
+    assert read_ids() == [1, 2, 3]
