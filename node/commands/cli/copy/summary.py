@@ -104,9 +104,6 @@ def _describe_totals(result: CopyResult) -> list[str]:
     """Return the closing lines of the report: how many rows were copied or followed, where to, and in what time."""
     lines = []
     tables = result.tables
-    if result.overlaps and result.rows:
-        lines.append("Rows with the last cursor value are copied again, so these rows may not all be new.")
-
     if tables and result.followed:
         noun = "table" if len(tables) == 1 else "tables"
         written = format_count(result.rows, "row or change", "rows and changes")

@@ -68,7 +68,7 @@ def test_an_incremental_copy_has_no_gaps_and_no_duplicates(postgresql: str, monk
     check_copy("--full-refresh", "--yes")
     run_psql(shop, "INSERT INTO orders VALUES (3001, 1, 'new')")
     assert check_copy() <= 2  # the row at the cursor is written again
-    assert "may not all be new" in run_copy(*arguments).stderr
+    assert "copied again" not in run_copy(*arguments).stderr
     assert not [name for name, data in read_tree(locate_state()).items() if data and b"never-on-disk" in data]
     run_psql(reports, "DROP TABLE orders")
     assert check_copy() == 3001
