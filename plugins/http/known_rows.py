@@ -41,7 +41,7 @@ MAX_NOTED_ROWS = 20_000
 """Their digests take 270 kB in each position."""
 MAX_WAITING_ROWS = 10_000
 """The most rows of the pages that wait for a noted row."""
-_ID_BYTES = 4
+_ID_BYTES = 5
 _DIGEST_BYTES = 10
 _NO_ID = bytes(_ID_BYTES)
 
@@ -74,16 +74,21 @@ class RowHasher(NamedTuple):
         salt: A secret, without which a digest confirms no guess at a value.
         is_hidden: Tells which fields must not enter a digest, because the task hides them and has no secret.
         run_fields: Fields that the source adds, and that may differ from run to run.
+        version_fields: The key of the tables and the cursor field, if these are known. They take the place of the id.
 
     """
 
     salt: bytes
     is_hidden: Callable[[str], bool]
     run_fields: frozenset[str]
+    version_fields: Sequence[str] = ()
 
     def hash_row(self, row: Record) -> bytes:
         fields = {name: row[name] for name in row if not (name in self.run_fields or self._hides(name, row[name]))}
         row_id = next((fields[name] for name in ID_FIELDS if fields.get(name) is not None), None)
+        if self.version_fields:
+            version = [ordering.get_field(fields, name) for name in self.version_fields]
+            row_id = None if None in version else version
         head = _NO_ID if row_id is None else self.hash_value(row_id, _ID_BYTES)
         return head + self.hash_value(fields, _DIGEST_BYTES - _ID_BYTES)
 
@@ -156,6 +161,7 @@ class KnownRows:
         digests = _decode_digests(noted.digests) if noted else []
         self._missing = Counter(digests)
         """The noted rows that have not come yet."""
+        self._versions = {digest[:_ID_BYTES] for digest in digests if hasher.version_fields} - {_NO_ID}
         self._has_found_row = False
         self._unnoted_ties = 0
         self._is_resumed = False
@@ -183,7 +189,12 @@ class KnownRows:
         self._rows = {ordering.to_sort_key(progress.low if is_counted else progress.cursor): digests}
         self._count = progress.count or len(digests)
         if self._since.has_overlap:  # the earlier attempt may have met a late row
-            self._missing.clear()
+            self._repeat_overlap()
+
+    def _repeat_overlap(self) -> None:
+        """Keep all further rows, because a late row must not replace a newer one with its key."""
+        self._missing.clear()
+        self._versions.clear()
 
     def lacks_bound(self, records: Sequence[Record]) -> bool:
         """Check whether the first page suggests that the API leaves out the rows at `{since}`."""
@@ -240,22 +251,31 @@ class KnownRows:
             # With a key, the rows in the future and those without a value come again too.
             if key != cursor and not (self._since.keyed and self._missing):
                 continue
-            if self._since.upserts_tables and self._hasher.omits_fields(batch.records[index]):
-                continue  # its digest may be that of another row, and a table can take it again
-
-            digest = self._hasher.hash_row(batch.records[index])
-            if key == cursor and not self._knows_ties:  # the last run has stored them, as far as anybody knows
-                self._unnoted_ties += 1
-                page.known[index] = digest
-            elif self._missing[digest] > 0:
-                self._missing[digest] -= 1
-                self._has_found_row = True
+            row = batch.records[index]
+            digest = self._hasher.hash_row(row)
+            is_in_overlap = key is not None and key < cursor
+            if self._is_known(row, digest, is_at_cursor=key == cursor, is_in_overlap=is_in_overlap):
                 page.known[index] = digest
             elif not self._since.keyed:
                 page.unknown[index] = digest
-            elif self._since.upserts_tables and key is not None and key < cursor:
-                self._missing.clear()  # a late row must not replace a newer one with its key, so these follow it again
+            elif is_in_overlap and self._since.upserts_tables:
+                self._repeat_overlap()
         return page
+
+    def _is_known(self, row: Record, digest: bytes, *, is_at_cursor: bool, is_in_overlap: bool) -> bool:
+        """Check whether the sinks have a row, and count it if so."""
+        if is_at_cursor and not self._knows_ties:  # the last run has stored it, as far as anybody knows
+            self._unnoted_ties += 1
+            return True
+        if is_in_overlap and digest[:_ID_BYTES] in self._versions:  # as elsewhere below the cursor, edits do not count
+            return True
+        if self._missing[digest] <= 0:
+            return False
+        if self._since.upserts_tables and self._hasher.omits_fields(row):  # the digest may be that of another row
+            return False
+        self._missing[digest] -= 1
+        self._has_found_row = True
+        return True
 
     def _has_unknown_rows(self) -> bool:
         return any(page.unknown for page in self._waiting)

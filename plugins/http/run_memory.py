@@ -14,7 +14,7 @@ import msgspec
 
 from collect_node._plugin.final_state import FINAL_STATE_KEY, KNOWN_ROWS_KEY
 from collect_node._plugin.notices import as_note
-from collect_node.plugin import Batch, CollectContext, PluginContext
+from collect_node.plugin import Batch, CollectContext, PluginContext, Since
 from plugins.http.known_parents import MAX_PARENTS, KnownParents, NotedParents, list_parent_placeholders
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
 from plugins.http.options import HttpOptions
@@ -53,7 +53,7 @@ class RunMemory:
         self._options = options
         # One of several endpoints has a plan, and only that gets the source state.
         self._stored: Mapping[str, Any] = context.shard.start or request.source_state
-        self._hasher = _build_hasher(plugin, request.stream, request.since.field, options)
+        self._hasher = _build_hasher(plugin, request.stream, request.since, options)
         self._noted = load_noted_rows(request.since, self._stored.get(KNOWN_ROWS_KEY))
         self.parents = self._load_parents()
         self._has_seen_time = False
@@ -137,11 +137,11 @@ class RunMemory:
         return changed
 
 
-def _build_hasher(plugin: PluginContext, stream: str, field: str, options: HttpOptions) -> RowHasher:
+def _build_hasher(plugin: PluginContext, stream: str, since: Since, options: HttpOptions) -> RowHasher:
     """Return a hasher whose digests confirm no guess at a value that the task masks or drops."""
     secret = plugin.internal.read_mask_key()
     # If the cursor is hidden, the node encrypts the whole state or leaves it out.
-    is_protected = bool(secret) or plugin.internal.hides_field(stream, field)
+    is_protected = bool(secret) or plugin.internal.hides_field(stream, since.field)
 
     @functools.cache
     def is_hidden(name: str) -> bool:
@@ -152,4 +152,5 @@ def _build_hasher(plugin: PluginContext, stream: str, field: str, options: HttpO
 
     salt = hashlib.blake2b(secret.encode(), person=b"known rows").digest() if secret else b""
     run_fields = frozenset(name for name, template in options.add_fields.items() if not is_of_parent(template))
-    return RowHasher(salt, is_hidden, run_fields)
+    key = plugin.internal.task_key if since.upserts_tables else ()
+    return RowHasher(salt, is_hidden, run_fields, (*key, since.field) if key else ())

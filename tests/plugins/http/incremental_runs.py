@@ -35,6 +35,7 @@ class Runs:
 
         self.options: dict[str, Any] = {}
         self.sink = "append"
+        self.key = ["id"]
         self.has_lag = False
         self.start: Any = None
         self.now = NOW
@@ -93,7 +94,8 @@ class Runs:
         )
         paging = {"records": "items", "next": "next"} if self.has_links else {}
         source = await self.api.make_source(**{"params": {"since": "{since}"}, **paging, **self.options})
-        source.context = msgspec.structs.replace(source.context, clock=lambda: self.now)
+        internal = msgspec.structs.replace(source.context.internal, task_key=self.key)
+        source.context = msgspec.structs.replace(source.context, clock=lambda: self.now, internal=internal)
         request = CollectRequest(task="t", run="r", mode="incremental", since=since, source_state=self.state)
         context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume)
         return [batch async for batch in source.collect(context)]

@@ -102,6 +102,14 @@ async def test_a_late_row_does_not_replace_a_newer_one_with_its_key(runs: Runs) 
     assert [row["at"] for row in await runs.run()] == [AT(8), AT(9)]
 
 
+async def test_the_overlap_brings_only_late_rows_and_no_edits(runs: Runs) -> None:
+    runs.sink = "table"
+    runs.rows = [{"id": 1, "at": AT(8), "views": 1}, {"id": 2, "at": AT(9)}]
+    await runs.run()
+    runs.rows[0] = {"id": 1, "at": AT(8), "views": 2}
+    assert await runs.run() == []
+
+
 async def test_a_row_that_is_changed_back_is_written_again(runs: Runs) -> None:
     runs.sink = "table"
     for state in ("open", "closed", "open"):
