@@ -65,7 +65,7 @@ LAYERS = {
     "state": (
         "state", "sharding", "gossip", "collect_node.platform", "cryptography", "pycrdt", "pyroaring", "msgspec",
         "xxhash", "collect_node._plugin.faults", "collect_node._plugin.notices", "collect_node._data.nesting",
-        "collect_node._plugin.old_texts",
+        "collect_node._plugin.old_texts", "collect_node._plugin.final_state",
     ),
     "plugins": (
         "collect_node",

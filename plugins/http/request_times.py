@@ -60,10 +60,12 @@ def _find_format(example: Any, layout: str, nanoseconds: int) -> str:
     forms = (
         f"{layout}{separator}{time}{zone}" for time in _TIMES_OF_DAY for separator in _SEPARATORS for zone in _ZONES
     )
-    return next((form for form in forms if _outline(moment.strftime(form)) == _outline(example)), layout)
+    return next(
+        (form for form in forms if _extract_pattern(moment.strftime(form)) == _extract_pattern(example)), layout
+    )
 
 
-def _outline(time: str) -> str:
+def _extract_pattern(time: str) -> str:
     """Return what all times of one format have in common."""
     without_names = re.sub(r"[A-Z][a-z]+|[AP]M", "a", time.strip())
     return re.sub(r"\d+", "0", re.sub(r"-(?=\d{4}$)", "+", without_names))

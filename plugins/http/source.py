@@ -259,8 +259,9 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
             return [[{}]] * len(parents)
 
         start = unwrap_cursor(since.start)
+        if is_local_time(values["since"]):
+            start = self._zone.to_local_time(start)
         if start is not None:
-            start = self._zone.to_local_time(start) if is_local_time(values["since"]) else start
             start = self._widen_start(spell_like(start, values["since"]))
         periods = [{"since": start, NEW_PARENT: True}]
         if self.options.window is not None and start is not None:

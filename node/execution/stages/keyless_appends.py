@@ -97,24 +97,24 @@ class KeylessAppendStage(Stage):
                 return False
 
             if described.seeks:
-                found = await self._read_ids(sink.read_copy(copy, RowSelection(keys=keys)), name)
-                if wanted.isdisjoint(found) or not self._has_unique_ids:
+                stored_ids = await self._read_ids(sink.read_copy(copy, RowSelection(keys=keys)), name)
+                if wanted.isdisjoint(stored_ids) or not self._has_unique_ids:
                     return False
             self._all_ids = await self._read_ids(sink.read_copy(copy, ALL_ROWS), name)
             return not wanted.isdisjoint(self._all_ids)
 
     async def _read_ids(self, batches: AsyncGenerator[Batch, None], name: str) -> set[str]:
         """Return the ids of stored rows as text. It stops at the first one that occurs twice."""
-        found = set[str]()
+        stored_ids = set[str]()
         async with contextlib.aclosing(batches):
             async for stored in batches:
                 ids = _list_ids(stored, *spell_names(stored, [name]))
-                expected = len(found) + len(ids)
-                found.update(map(str, ids))
-                if len(found) < expected:
+                expected = len(stored_ids) + len(ids)
+                stored_ids.update(map(str, ids))
+                if len(stored_ids) < expected:
                     self._has_unique_ids = False
                     break
-        return found
+        return stored_ids
 
 
 def _list_ids(batch: Batch, name: str) -> list[Any]:

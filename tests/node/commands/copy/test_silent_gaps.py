@@ -112,15 +112,15 @@ def test_an_edited_row_of_a_file_stops_too(
     store = STORES[sink](request.getfixturevalue)
     task = {
         "mode": "incremental",
-        "incremental": {"field": "at"},
+        "incremental": {"field": "night"},
         "source": {"plugin": "csv", "path": "in-*.csv"},
         "sink": {"plugin": "sql" if sink in ("duckdb", "postgresql") else sink, **store.locate_table("copied")},
     }
     Path("task.toml").write_text(format_task_file(task))
     for night in (1, 2):
-        Path(f"in-{night}.csv").write_text(f"id,at\n{night},{night}\n")
+        Path(f"in-{night}.csv").write_text(f"id,night\n{night},{night}\n")
         assert read_result("task.toml").warnings == []
-    Path("in-3.csv").write_text("id,at\n1,3\n")
+    Path("in-3.csv").write_text("id,night\n1,3\n")
     assert 'set key = ["id"]' in read_error("task.toml")[1]
     assert len(store.read_table("copied")) == 2
 
