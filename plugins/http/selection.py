@@ -13,7 +13,6 @@ The same goes for records whose time lies ahead of the API's clock, even in a ru
 
 import functools
 import itertools
-import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
@@ -26,12 +25,13 @@ from collect_node._data.spelling import spell_like
 from collect_node._data.text_times import find_offset
 from collect_node._plugin.faults import CHANGED_LATER
 from collect_node.plugin import Batch, CollectContext, Dropped, Record
+from plugins.http.request_times import is_unzoned_time
 from plugins.http.template import has_hour
 from plugins.http.time_zone import ApiZone
 from plugins.shared.reading import future, selection
-from plugins.shared.records.formats import EPOCHS
 
-_UNIX_TIME = re.compile(r"\d{9,}(\.\d+)?")
+_MAX_SHIFT = 2 * 86_400 * 10**9
+"""Nanoseconds. How far another zone and a format with only a date may together move a bound."""
 
 
 class TimeFilter:
@@ -46,7 +46,10 @@ class TimeFilter:
         offset: An offset other than UTC with which the API or the task has written a time; "" if none was seen.
         fetched: The number of records that the API has sent for a range.
         outside: How many of these lie outside the range.
-        exceeded_bounds: The placeholders, out of "since" and "until", beyond which some of them have a local time.
+        exceeded_bounds: The placeholders, out of "since" and "until", beyond which some of them lie.
+        has_distant_rows: Whether some lie further outside than a time zone explains.
+        example: The first value of the field; None until a page has had one.
+        has_local_times: Whether that value has no zone.
 
     """
 
@@ -78,11 +81,13 @@ class TimeFilter:
         self.fetched = 0
         self.outside = 0
         self.exceeded_bounds: set[str] = set()
+        self.has_distant_rows = False
+        self.example: Any = None
         self._context = context
         self._zone = zone
         self._has_local_formats = bool(local_formats)
         self._sends_end_date = any(name == "until" and not has_hour(form) for name, form in local_formats)
-        self._has_local_times = False
+        self.has_local_times = False
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
         self._highest = ordering.MaxValue()
@@ -114,8 +119,8 @@ class TimeFilter:
         start = spell_like(self.since if future.has_zone(example) else local_start, example)
         return None if start == self.since else start
 
-    def filter_batch(self, batch: Batch) -> None:
-        """Leave out the records of a batch that the run did not ask for."""
+    def filter_batch(self, batch: Batch, *, is_new_parent: bool = False) -> None:
+        """Leave out the records of a batch that the run did not ask for. A new parent's count from the task's start."""
         if not batch.records:
             return
         times = get_column(batch.records, self.field) if self.field else list(batch.records[0].values())
@@ -129,9 +134,23 @@ class TimeFilter:
         if self.is_open_ended and not self._server_filters:
             values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
             self._highest = self._highest.include_values(values)
-        batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
+        record_filter = self._start_filter if is_new_parent else self._filter
+        batch.records, batch.dropped = record_filter.filter_records(list(batch.records))
         if self._server_filters and not self.is_open_ended:
             self._count_outside(times, kept=len(batch.records))
+
+    @functools.cached_property
+    def _start_filter(self) -> selection.RecordFilter:
+        """The filter that the first run of the task has had."""
+        request = self._context.request
+        assert request.since is not None
+        since = replace(request.since, value=self.convert_bound(request.since.start), inclusive=True)
+        context = replace(self._context, request=replace(request, since=since))
+        record_filter = selection.build_record_filter(context, None, {self.field: self.layout} if self.layout else {})
+        assert record_filter is not None
+        if self._server_filters or since.keyed:
+            record_filter.keep_missing_values()
+        return record_filter
 
     def learn_layout(self, records: Sequence[Record]) -> None:
         """Find out how the field is written, unless an earlier page has shown that."""
@@ -142,8 +161,15 @@ class TimeFilter:
         """Return the sort key of a value of the field; None if it has none, or if no page has had rows."""
         return None if self._filter is None else self._filter.layout.read(value)
 
+    def read_bound(self, bound: Any) -> Any:
+        """Return the sort key by which a cursor compares with the results of `read_key`; None if it has none."""
+        key = ordering.to_sort_key(self.convert_bound(bound))
+        if self.layout and key is not None and key[0] == ordering.STRING:  # a user has set it in the API's layout
+            return self.read_key(bound) or key
+        return key
+
     def is_below_cursor(self, key: Any) -> bool:
-        cursor = ordering.to_sort_key(ordering.unwrap_cursor(self._convert_bound(self.since)))
+        cursor = ordering.to_sort_key(ordering.unwrap_cursor(self.convert_bound(self.since)))
         return cursor is not None and cursor[0] == key[0] and bool(key < cursor)
 
     def to_cursor(self, value: Any) -> Any:
@@ -161,7 +187,7 @@ class TimeFilter:
         if kept == len(values):
             return
 
-        low, high = ordering.parse_bounds(self._convert_bound(self.since), self._convert_bound(self.until))
+        low, high = ordering.parse_bounds(self.convert_bound(self.since), self.convert_bound(self.until))
         # Many APIs include the last day of a period. Its records belong to the next slice, and are no sign of a fault.
         if self._sends_end_date and high[0] == ordering.INSTANT:
             high = (high[0], high[1] + 86_400 * 10**9)
@@ -170,7 +196,8 @@ class TimeFilter:
         self.fetched += outside
         self.outside += outside
 
-        if self._has_local_times and keys:
+        if keys and low[0] == ordering.INSTANT:
+            self.has_distant_rows |= min(keys)[1] < low[1] - _MAX_SHIFT or max(keys)[1] > high[1] + _MAX_SHIFT
             if min(keys) < low:
                 self.exceeded_bounds.add("since")
             if max(keys) > high:
@@ -180,11 +207,11 @@ class TimeFilter:
         """Return the highest value of the field, or None if the node can take it from the records."""
         assert self._filter is not None
         highest = self._filter.find_max_cursor(records)
-        return self._zone.mark_as_local(highest) if self._has_local_times else highest
+        return self._zone.mark_as_local(highest) if self.has_local_times else highest
 
-    def _convert_bound(self, bound: Any) -> Any:
+    def convert_bound(self, bound: Any) -> Any:
         """Return a time in the form in which it can be compared with the times of the records: local, or an instant."""
-        return self._zone.to_local_time(bound) if self._has_local_times else self._zone.to_instant(bound)
+        return self._zone.to_local_time(bound) if self.has_local_times else self._zone.to_instant(bound)
 
     def cap_cursor(self, batch: Batch, began: str | None, now: float) -> None:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`.
@@ -199,7 +226,7 @@ class TimeFilter:
         if began is None:
             recent = [self._is_ahead(value, now) for value in values]
         else:
-            began = self._convert_bound(began)
+            began = self.convert_bound(began)
             is_after_begin = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
             recent = [is_after_begin(value) or future.is_unix_time_ahead(value, now) for value in values]
         if not any(recent):
@@ -241,9 +268,8 @@ class TimeFilter:
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         example = next(filter(None, get_column(records, self.field)), None)
-        is_unix_time = self.layout in EPOCHS or _UNIX_TIME.fullmatch(str(example)) is not None
-        has_zone = ":" in str(example) and future.has_zone(example)
-        self._has_local_times = example is not None and not (is_unix_time or has_zone)
+        self.example = example
+        self.has_local_times = is_unzoned_time(example, self.layout)
 
         layouts = {self.field: self.layout} if self.layout else {}
         context = self._convert_context()
@@ -262,14 +288,14 @@ class TimeFilter:
         if self._zone.is_utc:
             return context
         if request.since is not None:
-            since = replace(request.since, value=self._convert_bound(self.since))
+            since = replace(request.since, value=self.convert_bound(self.since))
             return replace(context, request=replace(request, since=since))
 
         assert request.range is not None
         whole = replace(
-            request.range, from_=self._convert_bound(request.range.from_), to=self._convert_bound(request.range.to)
+            request.range, from_=self.convert_bound(request.range.from_), to=self.convert_bound(request.range.to)
         )
-        covers = (self._convert_bound(self.since), self._convert_bound(self.until))
+        covers = (self.convert_bound(self.since), self.convert_bound(self.until))
         return replace(context, request=replace(request, range=whole), shard=replace(context.shard, covers=covers))
 
 

@@ -51,6 +51,7 @@ def match_range_superset(field: str, low: Any, high: Any = None) -> MongoFilter:
 
 def match_up_to(field: str, high: Any, *, inclusive: bool) -> MongoFilter:
     """Match the documents whose field is a number, a date or an ObjectId up to `high`. Texts are left out."""
+    bound: Any
     match ordering.to_sort_key(high):
         case (ordering.STRING, text) if ObjectId.is_valid(text):
             bound = ObjectId(text)

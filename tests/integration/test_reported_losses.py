@@ -98,12 +98,10 @@ async def test_a_link_to_the_source_is_not_written(client: AsyncClient, node: Ru
         assert db.execute("SELECT name FROM t").fetchall() == [("Ann",)]
 
 
-@pytest.mark.parametrize(
-    ("server", "lag", "warns"), [("mariadb", {}, True), ("mariadb", {"lag": 5}, False), ("postgresql", {}, False)]
-)
+@pytest.mark.parametrize(("server", "lag"), [("mariadb", {}), ("mariadb", {"lag": 5}), ("postgresql", {})])
 @pytest.mark.parametrize("keyed", [False, True])
-async def test_only_the_first_run_warns_of_late_commits(
-    client: AsyncClient, request: pytest.FixtureRequest, server: str, lag: dict[str, int], *, warns: bool, keyed: bool
+async def test_late_commits_need_no_warning(
+    client: AsyncClient, request: pytest.FixtureRequest, server: str, lag: dict[str, int], *, keyed: bool
 ) -> None:
     database = ScratchDatabase(request.getfixturevalue(server))
     database.run(*PEOPLE)
@@ -112,7 +110,7 @@ async def test_only_the_first_run_warns_of_late_commits(
     if keyed:
         sink |= {"plugin": "sqlite", "table": "t", "key": ["id"]}
     task = await run_task(client, mode="incremental", incremental={"field": "id", **lag}, source=source, sink=sink)
-    assert (task.state, "set incremental.lag" in str(task.warnings)) == ("succeeded", warns)
+    assert (task.state, task.warnings) == ("succeeded", [])
     database.run("INSERT INTO t VALUES (2, 'Bob')")
     assert (await run_again(client, task)).warnings == []
 

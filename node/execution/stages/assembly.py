@@ -21,14 +21,14 @@ from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, 
 from node.execution.stages.choices import ChoicesStage
 from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
-from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
+from node.execution.stages.future_rows import FutureRowsStage, holds_future_rows
+from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyless_table
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.lone_messages import LoneMessageStage, may_store_message
 from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
 from node.execution.stages.transforming import TransformStage
-from plugins.catalog.capabilities import ReadsParents
 from plugins.catalog.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
@@ -46,6 +46,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
     info = plugins.info
     job = info.job
     is_needed = {
+        FutureRowsStage: holds_future_rows(info),
         RateLimitStage: info.needs_rate_limit,
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(info),
@@ -54,7 +55,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         TransformStage: needs_transforms(plugins),
         LoneMessageStage: may_store_message(info),
         MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),
-        KeylessAppendStage: appends_for_lack_of_key(info),
+        KeylessAppendStage: find_keyless_table(info) is not None,
         ChoicesStage: TRAITS[info.source].is_api,
         SampleStage: info.spec.limit is not None,
         ScopeStage: bool(job.target),
@@ -62,7 +63,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         SharedNamesStage: info.captures_changes,
         MirrorStage: info.captures_changes and not info.writes_to_buffer,
         TableStopsStage: info.source_class.captures_changes,
-        CursorStage: job.cursor is not None or bool(job.notes) or issubclass(info.source_class, ReadsParents),
+        CursorStage: job.cursor is not None or bool(job.notes),
     }
     return [stage for stage in is_needed if is_needed[stage]]
 

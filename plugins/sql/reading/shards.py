@@ -285,7 +285,8 @@ def _build_group_filter(
     def is_in_group(key: Position, row: Row) -> bool:
         value = None if group.low is None else row[index]
         if value is not None:
-            value = value if column.to_json is None else column.to_json(value)
+            if column.to_json is not None:
+                value = column.to_json(value)
             key = group.identify_row(key, value)
         return keys.has_row(number_row(key) if relation.keyless else key, value)
 

@@ -30,6 +30,8 @@ _WARNINGS = {
     outcomes.ERROR_PAGE: "rows may be missing: the response has none",
     outcomes.INCOMPLETE_ANSWER: "answer lacks rows|rows may be missing: the API has truncated",
     outcomes.MISSING_PAGES: "rows may be missing: |the pages ended after",
+    outcomes.SHIFTED_PERIOD: "is sent in UTC, but the API has answered",
+    outcomes.FUTURE_CURSOR: "lies ahead of the API's clock|in the future in .* which becomes the cursor",
     outcomes.CRAWL_LIMIT: "a list was not followed further after",
     outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete|cannot visit a route after a #, and starts",
     outcomes.ERROR_DOWNLOAD: r"downloads such as \S+ are web pages",
@@ -44,6 +46,7 @@ _WARNINGS = {
         "items were left out that have the same url as|if both pass the filter|several rows have the same"
         "|is not unique in the source|the key column .* was widened"
     ),
+    outcomes.EDITED_ROW: "the copy has no key, so a row that is edited",
     outcomes.LOST_DEFINITIONS: "was created again with new columns",
     outcomes.BYPASSED_VIEWS: "do not reach the materialized view",
     outcomes.LOST_DIGITS: "times are read to the microsecond",
