@@ -192,5 +192,5 @@ def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool)
         task = reader.submission.name or str(reader.id)
         only = tuple(name for name in incomplete if name and reader.effective.spec.streams)
         remedy = Rerun("reload", task) if can_reload else Rerun(FULL_REFRESH, task, only)
-        texts.append(f"the earlier rows lack the new columns until they change; to fill them, {remedy}")
+        texts.append(f"unless the run fills the new columns, the earlier rows lack them; to fill them, {remedy}")
     return texts

@@ -406,7 +406,7 @@ def test_an_incomplete_list_deletes_nothing() -> None:
     job = (*NIGHTLY, *DELETE, "--key", "id", "--set", build_transform(types={"id": "integer"}))
     run_night(*job)
     change("UPDATE t SET id = 'one' WHERE n = 1; DELETE FROM t WHERE n = 2")
-    assert "on_delete was not applied" in run_night(*job)[0]
+    assert "on_delete was not applied" in str(run_night(*job))
     assert read_numbers() == [1, 2, 3]
 
 
@@ -452,7 +452,7 @@ def test_the_weekly_run_of_a_target_must_keep_its_cursor(tables: tuple[str, ...]
     for options in (("--reload",), ()):
         assert "--incremental n" in read_result(*job, *DELETE, *options, code=1).failed_targets["a"]
     accepted = ("--set", "expect.dismiss=unapplied-deletes") if "--query" in tables else ()  # it cannot list its keys
-    assert "went back" in str(run_night(*job, *DELETE, *CURSOR, *accepted))
+    assert ("went back" in str(run_night(*job, *DELETE, *CURSOR, *accepted))) == (not accepted)
     assert read_numbers() == [1, 2, 3, 4, 5]
 
     run_night(*job, *DELETE, "--full-refresh", "--yes")

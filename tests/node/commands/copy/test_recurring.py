@@ -136,17 +136,13 @@ def test_a_refresh_deletes_documents_unless_some_are_from_elsewhere(mongodb: str
 
 
 @pytest.mark.parametrize("options", [("--table", "t"), ()])
-def test_a_new_column_is_named_until_a_reload_fills_it(options: tuple[str, ...]) -> None:
+def test_a_new_column_is_filled_by_the_next_run(options: tuple[str, ...]) -> None:
     create_table("shop.db", 1, 2)
     arguments = ("shop.db", "copy.db", *CURSOR, *options)
     read_result(*arguments)
     run_sql("shop.db", "ALTER TABLE t ADD currency text DEFAULT 'EUR'")
-    (warning,) = read_result(*arguments).warnings
-    assert "currency; to fill them, repeat the command with --reload" in warning
-    assert read_result(*arguments).warnings == [warning]
-    assert read_result(*arguments, "--reload").warnings == []
-    assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
     assert read_result(*arguments).warnings == []
+    assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
 
 
 def test_a_reload_fills_an_accepted_column() -> None:
@@ -164,17 +160,16 @@ def test_a_reload_fills_an_accepted_column() -> None:
     assert run_sql("copy.db", "SELECT currency FROM t") == [("EUR",)] * 2
 
 
-def test_a_new_column_of_a_folder_needs_a_refresh_or_can_be_dismissed() -> None:
+def test_a_new_column_of_a_folder_gets_a_note() -> None:
     create_table("shop.db", 1)
     arguments = ("shop.db", "lake/", "--format", "jsonl", *CURSOR)
     read_result(*arguments)
     run_sql("shop.db", "ALTER TABLE t ADD currency text DEFAULT 'EUR'")
-    (warning,) = read_result(*arguments).warnings
-    assert "currency; to fill them, repeat the command with --full-refresh" in warning
-    assert read_result(*arguments, *dismiss_warning(warning)).warnings == []
+    result = read_result(*arguments)
+    assert (result.warnings, "NULL in the earlier rows: currency" in str(result.notes)) == ([], True)
 
 
-async def test_an_api_warns_of_a_new_field_and_reads_a_new_parent_whole() -> None:
+async def test_an_api_reads_a_new_parent_whole() -> None:
     pages: dict[str, Any] = {"/all": [{"id": "a"}], "/a": [{"id": 5, "at": 5}], "/b": [{"id": 2, "at": 2}]}
 
     async def serve_page(request: web.Request) -> web.Response:
@@ -194,8 +189,7 @@ async def test_an_api_warns_of_a_new_field_and_reads_a_new_parent_whole() -> Non
         assert await list_warnings("--full-refresh", "--yes") == []
         pages["/all"].append({"id": "b"})
         pages["/a"].append({"id": 6, "at": 6, "currency": "EUR"})
-        (column,) = await list_warnings()
-        assert "currency" in column
+        assert await list_warnings() == []
         assert read_ids() == [2, 5, 6]
         assert await list_warnings("--reload") == []
     finally:
