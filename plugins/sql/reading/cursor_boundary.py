@@ -157,21 +157,21 @@ async def find_boundary_rows(
         return KeyList(keys, len(keys) if len(keys) <= boundary.MAX_KEYS else await scan.count_rows())
 
     native = is_natively_ordered(column)
-    if native:
-        result.null_cursor = await find_keys(KeyGroup(None, None))
     # Unless there is an overlap, as with `lag`, each group has one cursor value, so the database can list its keys.
     if native and not result.has_overlap:
+        result.null_cursor = await find_keys(KeyGroup(None, None))
         result.at_bound = KeyList() if bound is None else await find_keys(result.bound_group)
         same = cursor is None or ordering.to_sort_key(cursor) == ordering.to_sort_key(bound)
         result.at_cursor = replace(result.at_bound) if same else await find_keys(result.cursor_group)
         return
 
     # Otherwise the value of each row decides where its key belongs.
-    where = [join_or(_where_in_group(db, column, group, max_time) for group in result.groups)] if native else []
-    row_filter = _make_filter(request, max_time, bound)
+    groups = [*result.groups, KeyGroup(None, None)]
+    where = [join_or(_where_in_group(db, column, group, max_time) for group in groups)] if native else []
+    row_filter = _make_filter(request, max_time, bound, column if native else None)
     async for rows in KeysetScan(db, relation.select_column(column), relation.order, where).read_column(column):
         for value, key in rows:
-            if not native and row_filter.should_collect_row(value) is None:
+            if row_filter.should_collect_row(value) is None:
                 result.null_cursor.add(key)
             else:
                 result.add_row(key, value)
@@ -203,6 +203,6 @@ def _where_in_group(db: Database, column: Column, group: KeyGroup, max_time: str
     return join_and([build_comparison(db, column, operator, value) for operator, value in ends])
 
 
-def _make_filter(request: CollectRequest, max_time: str, bound: Any) -> RowFilter:
+def _make_filter(request: CollectRequest, max_time: str, bound: Any, native: Column | None = None) -> RowFilter:
     context = CollectContext(request=request, shard=ShardPlan(key=""))
-    return RowFilter(context, None, ShardSpan(until=bound, max_time=max_time))
+    return RowFilter(context, native, ShardSpan(until=bound, max_time=max_time))

@@ -239,6 +239,11 @@ class KeysetScan:
     async def _stream_pages(self) -> AsyncGenerator[RowPage, None]:
         """Read all rows in any order. No index has the order of a keyless relation, so each page would sort it."""
         where = join_and(self._where)
+        page = await self._run_select(self._select, where, f"LIMIT {PAGE_ROWS}")
+        if len(page.rows) < PAGE_ROWS and not page.truncated:  # a cursor takes several statements more
+            yield page
+            return
+
         statement = f"SELECT {self._select} FROM {self._relation.source} WHERE {where.text}"
         async with self._db.transaction(read_only=True), self._db.open_cursor(statement, where.values) as fetch:
             while (page := await fetch(PAGE_ROWS)).rows:
