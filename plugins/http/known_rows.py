@@ -28,10 +28,8 @@ from collect_node._data import ordering
 from collect_node._data.ordering import INSTANT, NUMBER, SortKey
 from collect_node._data.spelling import has_time_of_day, spell_exactly_like, spell_like
 from collect_node._plugin.faults import BELOW_CURSOR
-from collect_node._plugin.notices import NoticeText
 from collect_node._plugin.outcomes import BOUNDARY_ROWS
-from collect_node._plugin.remedies import Rerun
-from collect_node.plugin import Batch, Dropped, Record, Since
+from collect_node.plugin import Batch, Dropped, PluginContext, Record, Since
 from collect_node.plurals import format_count
 from plugins.http.paging import ID_FIELDS
 from plugins.http.selection import TimeFilter
@@ -134,7 +132,7 @@ class KnownRows:
         hasher: Computes the digests.
         noted: The result of `load_noted_rows`.
         began: When the run began by the node's clock, in seconds since 1970.
-        report: Takes the gap if new rows cannot be told from known ones.
+        plugin: Takes the gap if new rows cannot be told from known ones.
 
     """
 
@@ -146,13 +144,13 @@ class KnownRows:
         *,
         noted: NotedRows | None,
         began: float,
-        report: Callable[[NoticeText], None],
+        plugin: PluginContext,
     ) -> None:
         self._since = since
         self._selection = selection
         self._hasher = hasher
         self._noted = noted
-        self._report = report
+        self._plugin = plugin
         self.steps_back = noted is not None and noted.steps_back
         self._has_settled = noted is None or began >= noted.settles_at
         self._floor = since.value if noted is None or self._has_settled else selection.since
@@ -421,8 +419,8 @@ class KnownRows:
                 f"{format_count(added, 'new row')} may be missing from the copy. They have the same "
                 f"{self._since.field!r} as more than {MAX_NOTED_ROWS:,} earlier rows, which are too many to remember"
             )
-            remedy = ("give every sink a key, or use a more precise cursor field, then ", Rerun())
-            self._report(BOUNDARY_ROWS.attach(problem, remedy))
+            remedy = ("give every sink a key, or use a more precise cursor field, then ", self._plugin.refresh)
+            self._plugin.report(BOUNDARY_ROWS.attach(problem, remedy))
 
 
 def _is_time(cursor: Any) -> bool:

@@ -79,9 +79,7 @@ class RunMemory:
 
     def start(self, selection: TimeFilter, began: float, progress: Mapping[str, Any]) -> None:
         """Begin to read. `began`: the start of the run. `progress`: the entries in the position that it resumes."""
-        self.rows = KnownRows(
-            self._since, selection, self._hasher, noted=self._noted, began=began, report=self._plugin.report
-        )
+        self.rows = KnownRows(self._since, selection, self._hasher, noted=self._noted, began=began, plugin=self._plugin)
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
         if self.parents and PARENTS_KEY in progress:
