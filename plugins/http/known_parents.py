@@ -1,6 +1,7 @@
 """Remembers the parents that incremental runs have read, so that a new one is read from the start of the task. Pure.
 
-All parents share one cursor, but a project that becomes visible today may have rows of last year.
+All parents share one cursor, but a project that becomes visible today may have rows of last year. Likewise, a parent
+that was missing from the list for some runs is read from the cursor at which it left.
 
 A parent is identified by the values that its request takes from it. These may also differ in each run, as a token or
 the address of an export does, and reading from the start would then repeat all rows. So an unknown parent counts as new
@@ -9,7 +10,7 @@ only if something shows that the values last; see `KnownParents._has_lasting_val
 
 import base64
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -28,7 +29,8 @@ class NotedParents(msgspec.Struct, frozen=True, omit_defaults=True):
     """The parents of all runs so far.
 
     Attributes:
-        digests: Their concatenated digests, in Base64.
+        digests: The concatenated digests of those that the last run has read, in Base64.
+        absent: The digests of the others, each group with the cursor up to which its parents were read.
         is_whole: They have been noted since the first run.
         is_list: A single run has had several.
         have_recurred: A run has met a parent of an earlier one.
@@ -41,6 +43,14 @@ class NotedParents(msgspec.Struct, frozen=True, omit_defaults=True):
     is_list: bool = False
     have_recurred: bool = False
     is_full: bool = False
+    absent: list[tuple[Any, str]] = []
+
+
+class OwnStart(NamedTuple):
+    """Where a parent is read from, if not from the cursor. None stands for no bound."""
+
+    value: Any
+    inclusive: bool
 
 
 def list_parent_placeholders(options: HttpOptions) -> list[str]:
@@ -64,29 +74,39 @@ class KnownParents:
         self._lists_changes = any("since" in parent.placeholders for parent in options.endpoints[:-1])
         self._is_first_list = noted is None
         self._noted = noted or NotedParents(is_whole=since.value in (None, since.start))
-        self._earlier = _split_digests(self._noted.digests)
+        self._absent = {digest: cursor for cursor, text in self._noted.absent for digest in _split_digests(text)}
+        self._earlier = _split_digests(self._noted.digests) | self._absent.keys()
         self._have_recurred = self._noted.have_recurred
-        self._added_text = ""
-        """The digests of the parents that this run has read for the first time."""
-        self._added = set[str]()
+        self._read_text = ""
+        """The digests of the parents that this run has read."""
+        self._read = set[str]()
+        self._count = len(self._earlier)
 
     def encode_progress(self) -> Any:
         """Return what an attempt that resumes the run passes to `resume`."""
-        return [self._added_text, self._have_recurred]
+        return [self._read_text, self._have_recurred]
 
-    def resume(self, added: str = "", have_recurred: bool = False) -> None:  # noqa: FBT001, FBT002 -- from JSON
+    def resume(self, read: str = "", have_recurred: bool = False) -> None:  # noqa: FBT001, FBT002 -- from JSON
         """Continue from the result of `encode_progress`, or without it from the beginning."""
-        self._added_text = added
-        self._added = _split_digests(added)
+        self._read_text = read
+        self._read = _split_digests(read)
+        self._count = len(self._earlier | self._read)
         self._have_recurred |= have_recurred
 
-    def find_new_parents(self, parents: Sequence[Mapping[str, Any]]) -> list[bool]:
-        """Tell for each parent of a page whether it must be read from the start of the task."""
+    def find_own_starts(self, parents: Sequence[Mapping[str, Any]]) -> list[OwnStart | None]:
+        """Tell for each parent of a page where it is read from; None stands for the cursor."""
         digests = list(map(self._hash_parent, parents))
         self._have_recurred |= not self._earlier.isdisjoint(digests)
         if self._is_first_list or self._noted.is_full or not self._has_lasting_values(len(parents)):
-            return [False] * len(parents)
-        return [digest not in self._earlier and digest not in self._added for digest in digests]
+            return [None] * len(parents)
+        return list(map(self._find_own_start, digests))
+
+    def _find_own_start(self, digest: str) -> OwnStart | None:
+        if digest in self._read:
+            return None
+        if self._absent.get(digest, self._since.value) != self._since.value:
+            return OwnStart(self._absent[digest], self._since.upserts_tables)
+        return None if digest in self._earlier else OwnStart(self._since.start, inclusive=True)
 
     def _has_lasting_values(self, count: int) -> bool:
         # A list of changed parents lacks the old ones. So it may bring one that was read before any was noted.
@@ -102,25 +122,41 @@ class KnownParents:
         if self._names[0] not in values or self.is_full:
             return
         digest = self._hash_parent(values)
-        if digest not in self._earlier and digest not in self._added:
-            self._added.add(digest)
-            self._added_text += digest
+        if digest not in self._read:
+            self._read.add(digest)
+            self._read_text += digest
+            self._count += digest not in self._earlier
 
     @property
     def is_full(self) -> bool:
-        return self._noted.is_full or len(self._earlier) + len(self._added) > MAX_PARENTS
+        return self._noted.is_full or self._count > MAX_PARENTS
 
     def encode_notes(self) -> Any:
         """Return the `NotedParents` for the next run as JSON."""
         if self.is_full:
             return msgspec.to_builtins(NotedParents(is_full=True))
-        digests = self._noted.digests + self._added_text
-        is_list = self._noted.is_list or len(self._added) > 1
-        return msgspec.to_builtins(NotedParents(digests, self._noted.is_whole, is_list, self._have_recurred))
+        noted = self._noted
+        present = self._read
+        absent = []
+        if self._lists_changes:  # a parent that is missing from such a list has no new rows
+            present = self._read | self._earlier
+        else:
+            groups = [*noted.absent, (self._since.value, noted.digests)]
+            rests = ((cursor, _split_digests(text) - present) for cursor, text in groups)
+            absent = [(cursor, _join_digests(rest)) for cursor, rest in rests if rest]
+
+        is_list = noted.is_list or len(self._read - self._earlier) > 1
+        return msgspec.to_builtins(
+            NotedParents(_join_digests(present), noted.is_whole, is_list, self._have_recurred, absent=absent)
+        )
 
     def _hash_parent(self, values: Mapping[str, Any]) -> str:
         key = [str(values[name]) for name in self._names]
         return base64.b64encode(self._hasher.hash_value(key, _DIGEST_BYTES)).decode()
+
+
+def _join_digests(digests: set[str]) -> str:
+    return "".join(sorted(digests))
 
 
 def _split_digests(text: str) -> set[str]:

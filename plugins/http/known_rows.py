@@ -53,7 +53,7 @@ class NotedRows(msgspec.Struct, frozen=True, omit_defaults=True):
         settles_at: When the last late row is expected, in seconds since 1970.
         digests: The concatenated digests of the rows, in Base64.
         count: The number of rows at the cursor, if they are too many for a sink without a key.
-        steps_back: The API seems to leave out the rows at `{since}`, so it is asked for an earlier time.
+        steps_back: The API seems to leave out the rows at `{since}`, so it is asked for a lower value.
 
     """
 
@@ -197,11 +197,15 @@ class KnownRows:
     def lacks_bound(self, records: Sequence[Record]) -> bool:
         """Check whether the first page suggests that the API leaves out the rows at `{since}`."""
         bound = self._selection.since
-        if self._noted is None or self.steps_back or not _is_time(bound):
+        if self._noted is None or self.steps_back or not self._has_earlier_value(bound):
             return False
         is_date = ordering.get_domain(bound) == INSTANT and not has_time_of_day(bound)
         is_value_of_row = is_date or bound == self._since.value
         return is_value_of_row and ordering.to_sort_key(bound) not in self._read_keys(records)
+
+    def _has_earlier_value(self, bound: Any) -> bool:
+        """Check whether a bound is a time, or a counter that rows may share."""
+        return _is_time(bound) or (type(bound) is int and bound > 0 and self._since.field not in ID_FIELDS)
 
     def ends_at_cursor(self, records: Sequence[Record]) -> bool:
         """Check whether a page has no row above the cursor."""
@@ -210,9 +214,9 @@ class KnownRows:
 
     def step_back(self, bound: Any) -> Any:
         """Return the value for `{since}` that makes the API send the rows at `bound`."""
-        if not (self.steps_back and _is_time(bound)):
+        if not (self.steps_back and self._has_earlier_value(bound)):
             return bound
-        earlier = _move_back(bound, 1)
+        earlier = _move_back(bound, 1) if _is_time(bound) else bound - 1
         return bound if is_below(earlier, self._since.start) else earlier
 
     def select_rows(self, batch: Batch, *, is_last: bool) -> Iterator[Batch]:
@@ -344,7 +348,7 @@ class KnownRows:
 
     def _note_rows(self, page: _Page) -> None:
         cursor = self._selection.read_bound(self._cursor)
-        if cursor is None:
+        if cursor is None or not page.keys:  # before the first row, a local time may be mistaken for an instant
             return
         if self._since.has_overlap and not _is_time(self._cursor):
             low = self._selection.read_bound(self._floor) if cursor[0] == NUMBER else cursor

@@ -6,7 +6,7 @@ fixed, even across retries, because the positions record it.
 An API has no snapshot, so a record may change after its page was read. If a record on a later page changes after that,
 it would lift the cursor over the first change. So an incremental run of several pages is bounded by the time at which
 it began. If every sink has a key, newer records are collected but do not move the cursor. Otherwise they are left to
-the next run, which is only safe if their times have a zone and can be compared with a clock.
+the next run, which is only safe if their zone is known, so that their times can be compared with a clock.
 
 The same goes for records whose time lies ahead of the API's clock, even in a run of one page.
 """
@@ -119,8 +119,8 @@ class TimeFilter:
         start = spell_like(self.since if future.has_zone(example) else local_start, example)
         return None if start == self.since else start
 
-    def filter_batch(self, batch: Batch, *, is_new_parent: bool = False) -> None:
-        """Leave out the records of a batch that the run did not ask for. A new parent's count from the task's start."""
+    def filter_batch(self, batch: Batch, *, own_start: Sequence[Any] | None = None) -> None:
+        """Leave out the records of a batch that the run did not ask for. `own_start`: the `OwnStart` of its parent."""
         if not batch.records:
             return
         times = get_column(batch.records, self.field) if self.field else list(batch.records[0].values())
@@ -134,17 +134,16 @@ class TimeFilter:
         if self.is_open_ended and not self._server_filters:
             values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
             self._highest = self._highest.include_values(values)
-        record_filter = self._start_filter if is_new_parent else self._filter
+        record_filter = self._filter if own_start is None else self._build_start_filter(*own_start)
         batch.records, batch.dropped = record_filter.filter_records(list(batch.records))
         if self._server_filters and not self.is_open_ended:
             self._count_outside(times, kept=len(batch.records))
 
-    @functools.cached_property
-    def _start_filter(self) -> selection.RecordFilter:
-        """The filter that the first run of the task has had."""
+    def _build_start_filter(self, start: Any, inclusive: bool) -> selection.RecordFilter:  # noqa: FBT001 -- from JSON
+        """Return the filter that a run from `start` has."""
         request = self._context.request
         assert request.since is not None
-        since = replace(request.since, value=self.convert_bound(request.since.start), inclusive=True)
+        since = replace(request.since, value=self.convert_bound(start), inclusive=inclusive)
         context = replace(self._context, request=replace(request, since=since))
         record_filter = selection.build_record_filter(context, None, {self.field: self.layout} if self.layout else {})
         assert record_filter is not None
@@ -250,9 +249,12 @@ class TimeFilter:
         batch.max_cursor = highest or ""
 
     def _postpone_records(self, batch: Batch, values: Sequence[Any], recent: list[bool], now: float) -> None:
-        """Leave the `recent` records to a later run, if their times have a zone. `values`: the values of the field."""
+        """Leave the `recent` records to a later run, if their time is certain. `values`: the values of the field."""
         assert self._filter is not None
-        later = [is_recent and future.has_zone(value) for value, is_recent in zip(values, recent, strict=True)]
+        later = [
+            is_recent and (self._zone.is_stated or future.has_zone(value) or self._is_ahead(value, now))
+            for value, is_recent in zip(values, recent, strict=True)
+        ]
         if not any(later):
             return
 
@@ -264,6 +266,10 @@ class TimeFilter:
 
     def _is_ahead(self, value: Any, now: float) -> bool:
         assert self._filter is not None
+        if self.has_local_times and self._zone.is_stated:
+            key = self.read_key(value)
+            local_now = self.read_bound(format_timestamp(now + 1))  # it has only whole seconds
+            return key is not None and key[0] == ordering.INSTANT and bool(key >= local_now)
         return future.is_ahead(value, now, self._filter.layout.read) or future.is_unix_time_ahead(value, now)
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:

@@ -53,7 +53,7 @@ from plugins.http.caps import RESTART_KEY, CappedAnswer, Restart
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import ApiPage, EndpointReader
-from plugins.http.known_parents import KnownParents
+from plugins.http.known_parents import KnownParents, OwnStart
 from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
@@ -66,8 +66,8 @@ from plugins.http.time_zone import ApiZone, is_local_time
 from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
 
 DONE: PageState = {"done": True}
-NEW_PARENT = "new parent"
-"""The key in the values of a page whose parent no earlier run has read."""
+OWN_START = "own start"
+"""The key of the `OwnStart` in the values of a page whose parent the last run has not read."""
 
 
 class TimeWindow(NamedTuple):
@@ -245,29 +245,25 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
         progress = chosen[-1] if len(chosen) > len(self._choices) else {}
         self._memory.start(selection, datetime.fromisoformat(began).timestamp(), progress)
         if self._memory.parents:
-            self._levels.list_periods = functools.partial(
-                self._list_periods, self._memory.parents, context.request.since
-            )
+            self._levels.list_periods = functools.partial(self._list_periods, self._memory.parents)
         return selection, began
 
     def _list_periods(
-        self, known: KnownParents, since: Since, parents: Sequence[dict[str, Any]], values: TemplateValues
+        self, known: KnownParents, parents: Sequence[dict[str, Any]], values: TemplateValues
     ) -> list[list[dict[str, Any]]]:
-        """Let the new ones among the parents of a page be read from the start of the task; see `ListPeriods`."""
-        are_new = known.find_new_parents(parents)
-        if not any(are_new):
-            return [[{}]] * len(parents)
+        """Let the new ones among the parents of a page be read from their own start; see `ListPeriods`."""
+        return [self._list_own_periods(own, values) if own else [{}] for own in known.find_own_starts(parents)]
 
-        start = unwrap_cursor(since.start)
+    def _list_own_periods(self, own: OwnStart, values: TemplateValues) -> list[dict[str, Any]]:
+        start = unwrap_cursor(own.value)
         if is_local_time(values["since"]):
             start = self._zone.to_local_time(start)
         if start is not None:
             start = self._widen_start(spell_like(start, values["since"]))
-        periods = [{"since": start, NEW_PARENT: True}]
-        if self.options.window is not None and start is not None:
-            windows = self._split_window(start, values["since"], self.options.window)
-            periods = [*({"since": low, "until": high, NEW_PARENT: True} for low, high in windows), {NEW_PARENT: True}]
-        return [periods if is_new else [{}] for is_new in are_new]
+        if self.options.window is None or start is None:
+            return [{"since": start, OWN_START: [*own]}]
+        windows = self._split_window(start, values["since"], self.options.window)
+        return [*({"since": low, "until": high, OWN_START: [*own]} for low, high in windows), {OWN_START: [*own]}]
 
     def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
         """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""
@@ -419,7 +415,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
         if self.options.add_fields and batch.records:
             more = render_template(self.options.add_fields, values)
             batch.records = [{**record, **more} for record in batch.records]
-        selection.filter_batch(batch, is_new_parent=NEW_PARENT in values)
+        selection.filter_batch(batch, own_start=values.get(OWN_START))
         if self._memory and self._memory.parents:
             self._memory.parents.note_parent(values)
         batch.dropped = [*batch.dropped, *self._levels.dropped]

@@ -34,6 +34,7 @@ class ApiZone:
 
     def __init__(self, name: str | None) -> None:
         self._name = normalize_zone(name or UTC)
+        self.is_stated = name is not None
         self.is_utc = self._name == UTC
         self.rules = UTC_OFFSET if self.is_utc else load_zone(self._name)
 

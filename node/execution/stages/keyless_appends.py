@@ -65,10 +65,12 @@ class KeylessAppendStage(Stage):
         if ids and await self._is_any_stored(name, ids) and self._has_unique_ids:
             set_key = Phrase("name-key", f'set key = ["{name}"] in the sink', {"key": name})
             set_mode = Phrase("state-append", 'set mode = "append" in the sink')
+            has_parents = "parent" in self.plugins.info.spec.source
+            caveat = f" (if each parent has its own {name}, the key needs the parent's too)" if has_parents else ""
             self.plugins.notices.report(
                 EDITED_ROW.attach(
                     f"the copy has no key, and a row whose {name} it already has would be stored again",
-                    ("to update such rows, ", set_key, " and ", self.plugins.info.suggest_rerun(),
+                    ("to update such rows, ", set_key, f"{caveat} and ", self.plugins.info.suggest_rerun(),
                      "; to keep each version, ", set_mode),
                 )
             )  # fmt: skip

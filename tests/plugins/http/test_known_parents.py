@@ -38,6 +38,26 @@ def list_ids(rows: list[Record]) -> list[str]:
     return sorted(row["id"] for row in rows)
 
 
+@pytest.mark.parametrize("interrupts_after", [None, 1, 2])
+@pytest.mark.parametrize("sink", ["append", "webhook"])
+async def test_a_parent_that_returns_gives_the_rows_of_its_absence(
+    runs: Runs, sink: str, interrupts_after: int | None
+) -> None:
+    runs.sink = sink
+    add_parent(runs, "a", 1)
+    add_parent(runs, "b", 2)
+    await runs.run()
+    runs.parents.remove({"id": "b"})
+    days = [(1, "b"), (2, "a")]
+    for month in (3, 5):
+        runs.rows += [{"id": f"{of}-{month}", "of": of, "at": f"2023-0{month}-0{day}T10:00:00Z"} for day, of in days]
+        await runs.run(interrupts_after=interrupts_after)
+
+    runs.parents.append({"id": "b"})
+    assert list_ids(await runs.run(interrupts_after=interrupts_after)) == ["b-3", "b-5"]
+    assert (await runs.run(), list_ids(runs.stored)) == ([], list_ids(runs.rows))
+
+
 @pytest.mark.parametrize("interrupts_after", [None, 1, 2, 3])
 @pytest.mark.parametrize("window", [None, "90d"])
 async def test_a_new_parent_is_read_once_from_the_start(
@@ -83,3 +103,12 @@ async def test_too_many_parents_are_not_remembered(runs: Runs, monkeypatch: pyte
     await runs.run()
     assert await runs.run() == []
     assert runs.state["known parents"] == {"is_full": True}
+
+
+async def test_an_empty_first_page_keeps_the_notes_of_local_times(runs: Runs) -> None:
+    runs.options["timezone"] = "America/Los_Angeles"
+    runs.parents = [{"id": "a"}, {"id": "b"}]
+    runs.rows = [{"id": 1, "of": "b", "at": "2023-01-01 10:00:00"}]
+    for _ in range(3):
+        await runs.run()
+    assert runs.stored == runs.rows

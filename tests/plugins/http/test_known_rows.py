@@ -1,9 +1,11 @@
 """Incremental runs of an API get new rows at the cursor and late rows below it, and no row twice."""
 
 import random
+import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -16,7 +18,7 @@ SPELLINGS = {
     "timestamp": lambda step: f"{datetime(2023, 5, 1, 9, tzinfo=UTC) + timedelta(minutes=step):%FT%TZ}",
     "date": lambda step: f"{datetime(2023, 5, 1, tzinfo=UTC) + timedelta(days=step):%F}",
     "milliseconds": lambda step: 1_690_000_000_000 + step * 60_000,
-    "number": lambda step: 100 + step,
+    "number": lambda step: 500 + step,  # the API compares them as text, so they keep their length
     "text": lambda step: f"v{step:03}",
 }
 AT = SPELLINGS["timestamp"]
@@ -37,7 +39,7 @@ async def test_each_row_arrives_once_although_runs_are_interrupted(
     chance = random.Random(f"{sink} {spelling} {seed}")
     runs.sink = sink
     runs.descends = bool(seed)
-    runs.excludes_since = spelling not in ("number", "text") and chance.random() < 0.5
+    runs.excludes_since = spelling != "text" and chance.random() < 0.5
     name = chance.choice(["id", "ticket"])
     step = 0
     for _ in range(5):
@@ -181,3 +183,28 @@ async def test_an_overlap_that_fills_the_only_page_stops_no_progress(runs: Runs)
     for _ in range(3):
         await runs.run()
     assert {row["id"] for row in runs.stored} == set(range(50))
+
+
+async def test_a_counter_that_rows_share_loses_none_behind_an_exclusive_bound(runs: Runs) -> None:
+    runs.excludes_since = True
+    for number, value in enumerate([1, 2, 2]):
+        runs.rows.append({"id": number, "at": value})
+        await runs.run()
+    assert runs.stored == runs.rows
+
+
+@pytest.mark.parametrize("sink", ["append", "table"])
+@pytest.mark.parametrize(("zone", "hours"), [(None, 30), ("UTC", 3), ("Asia/Shanghai", 3), ("America/Los_Angeles", 3)])
+async def test_a_local_time_in_the_future_hides_no_row(runs: Runs, sink: str, zone: str | None, hours: int) -> None:
+    def add_row(seconds: float) -> None:
+        moment = datetime.fromtimestamp(time.time() + seconds, ZoneInfo(zone or "UTC"))
+        runs.rows.append({"id": len(runs.rows), "at": f"{moment:%Y-%m-%d %H:%M:%S}"})
+
+    runs.sink = sink
+    runs.options = {"timezone": zone} if zone else {}
+    runs.now = time.time()
+    add_row(-9000)
+    add_row(hours * 3600)
+    await runs.run()
+    add_row(-60)
+    assert runs.rows[2] in await runs.run()
