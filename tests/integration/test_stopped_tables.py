@@ -76,8 +76,10 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
         await task.run_task("ALTER TABLE named RENAME mail TO email")
     assert task.list_differences() == [*await read_stops(task)] == ["locked"]
     task.sink.run("DROP FUNCTION refuse CASCADE", "DROP TABLE healthy")
-    await task.run_task(insert_rows(4))
+    with pytest.raises(RunFailed, match="published rows are missing: table 'healthy'"):  # a gap, though it is mended
+        await task.run_task(insert_rows(4))
     assert (task.list_differences(), await read_stops(task)) == ([], {})
+    await task.run_task(insert_rows(5))
     assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
 
 

@@ -43,11 +43,9 @@ from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.batch_keys import needs_batch_key, plan_with_batch_key
-from node.execution.jobs.column_filling import fill_new_columns
 from node.execution.jobs.full_sweeps import compare_with_twin_cursor
 from node.execution.jobs.merged_tables import check_merged_tables
 from node.execution.jobs.omissions import report_omitted_tables
-from node.execution.jobs.restored_source import refuse_restored_source
 from node.execution.jobs.shard_size import choose_shard_bytes
 from node.execution.jobs.small_runs import is_small_source, publish_plan
 from node.execution.jobs.small_streams import SmallStreamCopier, adopt_copied_stream
@@ -400,6 +398,11 @@ class RunPlanner:
 
     async def _review_earlier_rows(self, plugins: JobPlugins, source: Source, sinks: Sequence[Sink]) -> None:
         """Stop if the source was restored, and fill its new columns in the rows that the sinks have."""
+        if plugins.info.job.cursor is None:
+            return
+        from node.execution.jobs.column_filling import fill_new_columns
+        from node.execution.jobs.restored_source import refuse_restored_source
+
         self.step = self._source_step
         await refuse_restored_source(plugins, source)
         columns = find_new_columns(plugins, source) if isinstance(source, ListsColumns) else NewColumns()

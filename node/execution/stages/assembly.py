@@ -19,9 +19,8 @@ from node.execution.stages.batch_keys import BatchKeyStage, uses_batch_key
 from node.execution.stages.buffering import BufferStage
 from node.execution.stages.change_streams import MirrorStage, SharedNamesStage, TableStopsStage
 from node.execution.stages.choices import ChoicesStage
-from node.execution.stages.cursor_warnings import CursorStage
+from node.execution.stages.cursors import CursorStage, FutureRowsStage, holds_future_rows
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
-from node.execution.stages.future_rows import FutureRowsStage, holds_future_rows
 from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyless_table
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.lone_messages import LoneMessageStage, may_store_message

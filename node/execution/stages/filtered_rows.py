@@ -15,6 +15,7 @@ dropped row. The run stops before it removes a key that several rows of a table 
 
 import contextlib
 from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from msgspec.structs import replace
@@ -47,9 +48,11 @@ from node.execution.pipeline.versions import (
     parse_version,
     spell_names,
 )
-from node.execution.stages.stored_filters import StoredFilters
 from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
+
+if TYPE_CHECKING:
+    from node.execution.stages.stored_filters import StoredFilters
 
 _CHANGED_KEY = "(a transform changes the key)"
 """The name under which `BoundNames` remembers that a transform changes the key of a stream."""
@@ -163,6 +166,8 @@ class FilteredRows:
         That is so if several jobs split one source by their filters. If it cannot be told, the answer is False, and a
         shared table reports a gap.
         """
+        from node.execution.stages.stored_filters import StoredFilters
+
         filters = self._stored_filters or StoredFilters(self._plugins, self._transforms, self._name_stream(batch))
         self._stored_filters = filters
         try:

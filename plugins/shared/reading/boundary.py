@@ -382,7 +382,7 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
         _keep_vanished_rows(state, last_state)
 
     # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
-    if rows.has_overlap and groups and groups[0].keys is None:
+    if rows.has_overlap and groups and groups[0].keys is None and not is_below(groups[0].value, low):
         if state.ties is not None and _can_split_overlap(groups[0], low):
             groups = [replace(groups[0], below=low), replace(groups[0], low=low, keys=state.ties)]
         else:

@@ -1,4 +1,4 @@
-"""The stage that leaves a row with a time in the future to a later run, so that it does not become the cursor."""
+"""The stages that guard the cursor of an incremental run: against times in the future, and a source that went back."""
 
 import itertools
 
@@ -8,6 +8,7 @@ from collect_node._data.ordering import MaxValue
 from collect_node._plugin.faults import CHANGED_LATER
 from collect_node._plugin.notices import as_warning
 from collect_node.plugin import Batch, Columns, Dropped
+from node.execution.checks.rewinds import check_rewind
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_cursor_values
 from node.execution.pipeline.future_times import list_field_values
@@ -52,3 +53,12 @@ class FutureRowsStage(Stage):
         else:
             batch = replace(batch, records=list(itertools.compress(batch.records, is_due)))
         return replace(batch, dropped=[*batch.dropped, Dropped(CHANGED_LATER, is_due.count(False), expected=True)])
+
+
+class CursorStage(Stage):
+    """The stage that warns if the source's highest value is below the cursor, which shows only once it is read."""
+
+    def on_source_end(self) -> None:
+        source = self.source.plugin
+        if source is not None and source.highest_cursor is not None:
+            check_rewind(self.plugins.info, source.highest_cursor, self.plugins.notices.report)
