@@ -435,8 +435,9 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. When the last result of a full run was made, in seconds since 1970; 0 if there is none."""
     needs_order: bool = False
     all_sinks_upsert: bool = False
-    has_typed_key: bool = False
-    """Internal. Whether a sink upserts by columns that each have one type, so that `1` and `"1"` are one key."""
+    typed_keys: Sequence[Sequence[str]] = ()
+    """Internal. The keys of the sinks that upsert by columns with one type each, so that `1` and `"1"` are one key.
+    An empty key stands for that of the source."""
     generation: int = 0
 
 

@@ -74,7 +74,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
         resumed: Whether the call has continued an interrupted copy.
         error: Why the copy has failed.
         overlaps: Whether `rows` may include rows that an earlier call has copied. An incremental copy into a database
-            reads the rows with the last cursor value again.
+            writes the rows with the last cursor value again if one of them has changed.
         followed: Whether the call has followed a log. `rows` then counts the loaded rows and the changes of all tables,
             and the `tables` have no counts of their own.
         targets: The number of targets of a list that were copied.

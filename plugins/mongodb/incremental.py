@@ -9,7 +9,8 @@ No cursor tells which documents without a value are new. If every sink has a key
 Otherwise only the first run does, and later runs report those that have appeared since.
 """
 
-from collections.abc import AsyncIterator, Callable
+import contextlib
+from collections.abc import AsyncGenerator, Callable
 from datetime import datetime
 from typing import Any
 
@@ -24,6 +25,7 @@ from plugins.shared.reading import future
 from plugins.shared.reading.boundary import BoundaryRows, KeyFilter, KeyGroup, find_future_limit
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import CursorRow, Window
+from plugins.shared.reading.ties import MAX_TIES, TieCheck
 
 _TEXT_TYPES = ["string", "binData"]
 """BSON types whose highest value the server cannot tell."""
@@ -36,7 +38,8 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     `max_time`: times from this one on cannot become the cursor. `future_apart`: these belong to another shard. `group`:
     collect these documents only. `horizon`: the cursor must not rise above this value. `left_out`: how many
     documents without a value no run has copied; None: the shard counts all that have no value. `start`: the shard
-    begins at this value instead of the cursor, to collect late documents.
+    begins at this value instead of the cursor, to collect late documents. `skips_ties`: it begins above the
+    cursor, because the sinks have the documents with that value.
     """
 
     bound: Any
@@ -47,6 +50,7 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     horizon: Any = None
     left_out: int | None = None
     start: Any = None
+    skips_ties: bool = False
 
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
@@ -209,7 +213,20 @@ async def read_window(reader: Reader, user_filter: MongoFilter, field: str, wind
     return window.select_rows(rows)
 
 
-async def _decode_batches(cursor: Any) -> AsyncIterator[list[Record]]:
+async def read_ties(reader: Reader, user_filter: MongoFilter, field: str, check: TieCheck) -> list[Record]:
+    """Read the whole documents at the upper bound, until they are too many."""
+    query = {"$and": [user_filter, match_range_superset(field, check.high, check.high)]}
+    cursor = reader.collection.find_raw_batches(query, session=reader.session)
+    ties: list[Record] = []
+    async with contextlib.aclosing(_decode_batches(cursor)) as pages:
+        async for page in pages:
+            ties += check.select_ties(page)
+            if len(ties) > MAX_TIES:
+                break
+    return ties
+
+
+async def _decode_batches(cursor: Any) -> AsyncGenerator[list[Record], None]:
     async with cursor:
         async for data in cursor:
             yield decode_documents(data)[0]

@@ -11,6 +11,7 @@ from collect_node._data.types import TEXT
 from collect_node._data.values import convert_value
 from collect_node._plugin.notices import NoticeText
 from collect_node._plugin.outcomes import KEY_COLLISION
+from collect_node.plugin import CollectRequest
 from plugins.mongodb.connection import Collection
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.mongodb.values import RAW_OPTIONS, decode_documents
@@ -21,6 +22,12 @@ _PARSERS: Sequence[Callable[[str], Any]] = (
     float,
     lambda text: bson.Binary.from_uuid(uuid.UUID(text)),
 )
+
+
+def may_key_by_id_text(request: CollectRequest) -> bool:
+    """Check whether a table may identify its rows by the text of `_id`, also under a name that a transform gives it."""
+    other_fields = request.schema.index_fields().keys() - {"_id"}
+    return any(not key or not other_fields.issuperset(key) for key in request.typed_keys)
 
 
 async def has_mixed_ids(collection: Collection) -> bool:

@@ -45,9 +45,10 @@ from plugins.mongodb.incremental import (
     find_boundary_documents,
     find_highest_value,
     find_present_maximum,
+    read_ties,
     read_window,
 )
-from plugins.mongodb.mixed_ids import describe_twin_ids, has_mixed_ids, has_twin_id, list_ids
+from plugins.mongodb.mixed_ids import describe_twin_ids, has_mixed_ids, has_twin_id, list_ids, may_key_by_id_text
 from plugins.mongodb.queries import MongoFilter, match_id_range, match_range_superset
 from plugins.mongodb.secondaries import CURRENT, Reader, choose_start_time, may_read_secondary, open_reader
 from plugins.mongodb.snapshot import open_session, plan_snapshot, read_cluster_time, read_version
@@ -73,6 +74,7 @@ from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import move_cursor_to, run_async_search, search_late_rows
 from plugins.shared.reading.selection import RecordFilter, build_record_filter, check_field_exists, slice_range
 from plugins.shared.reading.snapshots import ShardSnapshot, SnapshotOption, assign_snapshot, read_shard, wants_snapshot
+from plugins.shared.reading.ties import TieCheck
 
 MAX_SHARDS = 1024
 SAMPLES_PER_SHARD = 20
@@ -222,15 +224,16 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         is_new = top is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(top))
         window = CursorWindow(top if is_new else since.value, max_time)
         horizon = highest.find_cursor_limit(since)
+        high = horizon or highest.present
         search = search_late_rows(
-            self.context,
-            request,
-            self.source_state,
-            table=collection.name,
-            key=["_id"],
-            high=horizon or highest.present,
+            self.context, request, self.source_state, table=collection.name, key=["_id"], high=high
         )
         start = await run_async_search(search, functools.partial(read_window, reader, self._user_filter, since.field))
+        check = TieCheck(self.context, request, self.source_state, table=collection.name, high=high)
+        if check.is_useful:
+            window.skips_ties = check.compare_ties(
+                await read_ties(reader, self._user_filter, since.field, check), start
+            )
         if since.keyed:
             return [msgspec.structs.replace(window, horizon=horizon, left_out=0, start=start)]
 
@@ -338,7 +341,9 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
     ) -> AsyncGenerator[Batch, None]:
         """Yield the batches. If the shard selects documents, a batch may have no records and only move the position."""
         window = _parse_window(context.shard)
-        context = msgspec.structs.replace(context, request=move_cursor_to(context.request, window and window.start))
+        if window is not None:
+            request = move_cursor_to(context.request, window.start, skips_ties=window.skips_ties)
+            context = msgspec.structs.replace(context, request=request)
         since = context.request.since
         within = None if window is None or since is None else WindowFilter(window, since)
 
@@ -369,7 +374,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             start = context.shard.start if position is None else position
             low = None if start is None else from_position(start)
             build_filter = functools.partial(self._build_filter, context)
-            may_share_rows = context.request.has_typed_key and await has_mixed_ids(collection)
+            may_share_rows = may_key_by_id_text(context.request) and await has_mixed_ids(collection)
             async for page, last in read_pages(reader, build_filter, low, context):
                 if may_share_rows and await has_twin_id(collection, list_ids(page)):
                     self.context.report(describe_twin_ids(collection.name))

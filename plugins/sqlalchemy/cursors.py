@@ -26,11 +26,13 @@ from plugins.shared.reading.boundary import (
     BoundaryState,
     KeyFilter,
     KeyGroup,
+    build_unstable_error,
     plan_boundary,
 )
 from plugins.shared.reading.future import HighestValue
 from plugins.shared.reading.overlap import CursorRow, Window
 from plugins.shared.reading.snapshots import hash_columns
+from plugins.shared.reading.ties import MAX_TIES, TieCheck
 from plugins.sqlalchemy.columns import build_loader, dump_value, select_records
 
 _TIME_KINDS = ("date", "datetime", "timestamp")
@@ -40,7 +42,8 @@ _CURSOR_KINDS = ("int64", "decimal", "float64", *_TIME_KINDS)
 class _Window(msgspec.Struct):
     """The end of a shard. `cursor`: the upper bound. Times from `max_time` on are as unusable as NULL.
 
-    `start`: the shard begins at this value instead of the cursor, to collect late rows.
+    `start`: the shard begins at this value instead of the cursor, to collect late rows. `skips_ties`: it begins above
+    the cursor, because the sinks have the rows with that value.
 
     The rest is for sinks without a key. `until`: the highest value that is collected apart from `groups`. `below`: that
     value is left out. `knows_unusable`: the plan has noted the keys of all rows without a usable value.
@@ -53,6 +56,7 @@ class _Window(msgspec.Struct):
     groups: list[KeyGroup] = []
     knows_unusable: bool = True
     start: Any = None
+    skips_ties: bool = False
 
 
 class TableCursor:
@@ -104,6 +108,13 @@ class TableCursor:
             rows = ((to_json_value(record[self._since.field]), to_json(to_json_value(record))) for record in records)
             return window.select_rows(itertools.islice((row for row in rows if not is_above(row[0])), window.limit))
 
+    def read_ties(self, check: TieCheck) -> list[Record]:
+        """Read the whole rows at the upper bound, until they are too many."""
+        query = sa.select(self._table).where(self._select_range(check.high, check.high))
+        with contextlib.closing(select_records(self._db, query, self._schema)) as records:
+            ties = (record for record in records if check.is_tie(record[self._since.field]))
+            return list(itertools.islice(ties, MAX_TIES + 1))
+
     def _select_keys(self, condition: sa.ColumnElement[bool], *order: Any) -> Generator[Record, None, None]:
         """Yield the key and the cursor value of some rows."""
         names = {self._since.field, *self.key_names}
@@ -112,17 +123,19 @@ class TableCursor:
         return select_records(self._db, query, schema)
 
     def plan_window(
-        self, highest: HighestValue, max_time: str, last: BoundaryState, late_start: Any
+        self, highest: HighestValue, max_time: str, last: BoundaryState, late_start: Any, *, skips_ties: bool
     ) -> tuple[Position, BoundaryPlan]:
         """Return the end of the shard, and its boundary.
 
-        `last`: the state of the previous run. `late_start`: the result of `search_late_rows`.
+        `last`: the state of the previous run. `late_start`: the result of `search_late_rows`. `skips_ties`: see
+        `_Window`.
         """
         top = highest.value
         since = self._since
         if since.keyed:  # every sink has a key, so collecting a row again does no harm
             cursor = highest.find_cursor_limit(since) or top
-            return msgspec.to_builtins(_Window(cursor, max_time, start=late_start)), BoundaryPlan(BoundaryState(), [])
+            window = _Window(cursor, max_time, start=late_start, skips_ties=skips_ties)
+            return msgspec.to_builtins(window), BoundaryPlan(BoundaryState(), [])
 
         # Without keys in the sinks, the rows at the boundary must be identified, so that each is collected once.
         # The bound must not fall below the cursor if the newest rows are gone, or if the cursor is in the future.
@@ -191,8 +204,9 @@ class TableCursor:
             if is_wanted or any(answers):
                 yield record
 
-        for _, _, keys in tests:
-            keys.require_stable_rows(self._table.name)
+        has_missed_rows = any(keys.has_missed_all_rows for _, _, keys in tests)
+        if has_missed_rows and self._table.name not in sa.inspect(self._db).get_table_names(self._table.schema):
+            raise build_unstable_error(self._table.name)
 
     def complete_batch(self, batch: Batch, end: Position) -> Batch:
         """Set the cursor. Reject the rows without a usable value, if they are too many to remember."""

@@ -21,6 +21,7 @@ from plugins.catalog.capabilities import HandlesFutureTimes, ListsColumns
 from plugins.shared.reading.boundary import BoundaryPlan, BoundaryState, find_future_limit, find_restore_doubt
 from plugins.shared.reading.overlap import move_cursor_to, run_search, search_late_rows
 from plugins.shared.reading.snapshots import hash_columns, require_planned_columns
+from plugins.shared.reading.ties import TieCheck
 from plugins.shared.tables.names import select_plain_names
 from plugins.sqlalchemy.connection import DriverConnection, SqlAlchemyOptions, list_hosts, list_paths
 
@@ -104,7 +105,10 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
             search = search_late_rows(
                 self.context, request, self.source_state, table=name, key=cursor.key_names, high=high
             )
-            return cursor.plan_window(highest, max_time, last, run_search(search, cursor.read_window))
+            start = run_search(search, cursor.read_window)
+            check = TieCheck(self.context, request, self.source_state, table=name, high=high)
+            skips_ties = check.is_useful and check.compare_ties(cursor.read_ties(check), start)
+            return cursor.plan_window(highest, max_time, last, start, skips_ties=skips_ties)
 
         end, boundary = await self._db.run(plan_window)
         if doubt := find_restore_doubt(since, self.highest_cursor, last, name, self.context.refresh):
@@ -119,7 +123,8 @@ class SqlAlchemySource(Source[SqlAlchemySourceOptions], ListsColumns, HandlesFut
         table = await self._db.run(lambda db: self._open_table(db, context.request.stream))
         name = self.options.table or context.request.stream
         require_planned_columns(context.shard, name, list(table.schema.index_fields()))
-        request = move_cursor_to(context.request, (context.shard.end or {}).get("start"))
+        window = context.shard.end or {}
+        request = move_cursor_to(context.request, window.get("start"), skips_ties=window.get("skips_ties", False))
         context = msgspec.structs.replace(context, request=request)
         async with contextlib.aclosing(self._db.iterate(lambda _: table.read_batches(context))) as batches:
             async for batch in batches:

@@ -168,7 +168,7 @@ class RunStarter:
         return not all(issubclass(self._call.registry.get_sink(plugin), Verifiable) for plugin in plugins)
 
     def _note_overlap(self, continued: Sequence[InspectedStream]) -> None:
-        """An upsert reads the rows at its cursor again, which the result must tell."""
+        """An upsert may get the rows at its cursor again, which the result must tell."""
         upserts = any(sink.upserts for stream in continued for sink in stream.sinks)
         if upserts and self._call.job.task.spec.incremental is not None:
             self._call.result.overlaps = True

@@ -643,7 +643,11 @@ class JobPlugins:
             generation=job.generation,
             needs_order=bool(self.info.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),
-            has_typed_key=any(sink.typed and not sink.keeps_mixed_types for sink in itertools.compress(sinks, upserts)),
+            typed_keys=[
+                table.get("key") or ()
+                for table, sink in itertools.compress(zip(self.info.spec.sink, sinks, strict=True), upserts)
+                if sink.typed and not sink.keeps_mixed_types
+            ],
         )
 
     def build_collect_context(self, source: type[Source], resume: Position) -> CollectContext:

@@ -6,11 +6,13 @@ from collections.abc import AsyncGenerator
 from msgspec.structs import replace
 
 from collect_node._plugin.copies import CopyContext, RowSelection
+from collect_node._plugin.final_state import KNOWN_ROWS_KEY
 from collect_node.plugin import Batch, Comparable, Since
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.pipeline.transforms import ShardTransforms
+from node.execution.stages.scoping import add_scope
 
 
 class EarlierRows:
@@ -25,7 +27,9 @@ class EarlierRows:
         """Yield the records that a run from `since` would read, before the transforms. It changes no state."""
         plugins = self._plugins
         context = replace(plugins.build_collect_context(plugins.info.source_class, None), accepts_columns=False)
-        request = replace(context.request, since=replace(since, keyed=True, lag=0), hints={"shards": 1})
+        state = {key: entry for key, entry in context.request.source_state.items() if key != KNOWN_ROWS_KEY}
+        since = replace(since, keyed=True, lag=0)
+        request = replace(context.request, since=since, source_state=state, hints={"shards": 1})
         async with plugins.open_source() as source:
             shards = await source.plan(request)
             request = replace(request, schema=protect_verbatim_fields(source.schema, plugins.info.bind_transforms()))
@@ -39,14 +43,16 @@ class EarlierRows:
                         yield batch
 
     async def transform_batch(self, batch: Batch) -> Batch:
-        if not self._transforms.needed:
-            return batch
-        if not self._is_open:
-            await self._transforms.open()
-            self._is_open = True
-        result = await self._transforms.transform_batch(batch, DeadLetters("", secrets=set()))
-        self._transforms.bind_mask_keys(batch)
-        return result
+        """Apply the transforms, and add the column that names a target."""
+        result = batch
+        if self._transforms.needed:
+            if not self._is_open:
+                await self._transforms.open()
+                self._is_open = True
+            result = await self._transforms.transform_batch(batch, DeadLetters("", secrets=set()))
+            self._transforms.bind_mask_keys(batch)
+        scope = self._plugins.info.scope
+        return add_scope(result, scope) if scope else result
 
 
 async def read_stored_rows(sink: Comparable, copy: CopyContext, selection: RowSelection) -> list[Batch]:

@@ -34,6 +34,7 @@ from node.execution.jobs.earlier_rows import EarlierRows
 from node.execution.pipeline.provenance import ALL_REWINDS, can_read_copy, is_below, list_dismissed
 from node.spec import streams
 from plugins.catalog.capabilities import require_capability
+from plugins.shared.tables.scopes import add_scope_to_key
 
 MAX_COMPARED_ROWS = 50_000
 PASSED_CURSOR = "an earlier run has found it below the cursor, and the rows that it has got there are not copied"
@@ -67,7 +68,8 @@ async def refuse_restored_source(plugins: JobPlugins, source: Source) -> None:
 
 async def _find_key(info: JobInfo, source: Source, sink_index: int) -> Sequence[str]:
     traced, _ = streams.trace_source_key(await source.describe_stream(info.stream_name), info.bind_transforms())
-    return info.drop_site_field(info.spec.sink[sink_index].get("key") or traced)
+    key = info.drop_site_field(info.spec.sink[sink_index].get("key") or traced)
+    return add_scope_to_key(key, info.scope.column) if info.scope else key
 
 
 class _CopyComparison:

@@ -191,7 +191,7 @@ class TargetRun:
         plugins.is_run_reading = self._is_reading
         planner = TablePlanner(self._task.info, plugins, may_continue=may_continue)
         is_first_pass = not self.status.rows
-        await self._run_call(plugins, lambda: planner.plan_tables(self.status.tables), lambda: planner.step)
+        await self._run_call(plugins, lambda: planner.plan_tables(self.status), lambda: planner.step)
 
         if is_first_pass:
             for state in planner.finished:

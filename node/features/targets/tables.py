@@ -11,12 +11,14 @@ from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import decode_bookmarks
 from collect_node._plugin.data import Bookmark
+from collect_node._plugin.faults import Fault
 from collect_node._plugin.final_state import read_final_state
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import build_superseded_error
 from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
-from node.core.protocol.streams import narrow_job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, RESTORED_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
+from node.core.protocol.streams import is_restore_fault, narrow_job
+from node.execution.checks.rewinds import may_be_restored
 from node.execution.checks.shared_names import bind_sampled_names
 from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
@@ -33,6 +35,7 @@ from node.execution.pipeline.bookmarks import (
     select_names,
 )
 from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
+from node.features.targets.model import TargetStatus
 from node.features.targets.origins import hash_reading, hash_source
 from node.features.targets.starts import KnownTable, read_valid_history, refuse_full_sweep
 from node.features.targets.states import TargetTableState, decode_table_state, encode_table_state
@@ -98,6 +101,7 @@ class TablePlanner(planning.RunPlanner):
         self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
         self._server = ServerIdentity()
         self._known: dict[str, str] = {}
+        self._last_fault: Fault | None = None
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
         self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TargetTableState | None]] = {}
@@ -105,12 +109,10 @@ class TablePlanner(planning.RunPlanner):
         self.finished: list[TargetTableState] = []
         self.failed: list[StreamPlan] = []
 
-    async def plan_tables(self, known: dict[str, str]) -> None:
-        """Plan each table of the target.
-
-        `known`: the tables of earlier runs, with their labels. The user is told if one of them is gone.
-        """
-        self._known = known
+    async def plan_tables(self, status: TargetStatus) -> None:
+        """Plan each table of the target. The user is told if a table of its earlier runs is gone."""
+        known = self._known = status.tables
+        self._last_fault = status.fault
         async with self._plugins.open_source() as source:
             if isinstance(source, IdentifiesServer) and self._spec.mode == "incremental":
                 self._server = await source.identify_server()
@@ -221,6 +223,9 @@ class TablePlanner(planning.RunPlanner):
                 return
 
         job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
+        fault = self._last_fault
+        if fault and is_restore_fault(fault) and fault.table == stream.name and job.cursor is not None:
+            job = replace(job, hints={**job.hints, RESTORED_HINT: True})
         plugins = self._plugins.derive_plugins(job)
         if not stream.name:
             plugins = await planning.narrow_to_only_stream(plugins, source)
@@ -235,6 +240,10 @@ class TablePlanner(planning.RunPlanner):
 
         plugins.notices.pending = self._plugins.notices.pending
         plan = await self._ask_source(source, plugins) if source.sharded else None
+        if plan and may_be_restored(plugins.info, source.highest_cursor):
+            from node.execution.jobs.restored_source import refuse_restored_source
+
+            await refuse_restored_source(plugins, source)
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
         _warn_of_settings(plugins, stream, state if job.run_policy.keeps_state_in_sink else None)

@@ -3,6 +3,7 @@
     selection     filters records by a range or a cursor, and counts those that it leaves out
     boundary      tracks the rows that have the same value as the cursor of an incremental run
     overlap       finds the rows that have become visible below the cursor
+    ties          spares the tables that upsert the unchanged rows at the cursor
     future        recognises cursor values that lie ahead of the source's clock
     snapshots     reads the shards of a full run from one snapshot of the source
     states        the position of a program or a function, which keeps a state of its own

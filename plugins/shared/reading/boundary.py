@@ -140,14 +140,22 @@ class KeyFilter:
             return False
         return not self._is_excluded(key)
 
-    def require_stable_rows(self, source: str) -> None:
-        """After all rows of a view or query, raise Permanent if none of its newest ones was as the plan has noted."""
-        if self._needs_stable_rows and self._has_unknown_row and not self._has_known_row:
-            raise Permanent(
-                f"{source}: has no key, and its rows change from one read to the next, as with a column that holds "
-                "now(). So new rows cannot be told from copied ones; give it a key, or leave that column out",
-                code="key",
-            )
+    @property
+    def has_missed_all_rows(self) -> bool:
+        """After all rows: whether none of the newest ones was as the plan has noted; see `build_unstable_error`."""
+        return self._needs_stable_rows and self._has_unknown_row and not self._has_known_row
+
+
+def build_unstable_error(source: str) -> Permanent:
+    """Return the error for a view or a query with `KeyFilter.has_missed_all_rows`.
+
+    A stored table needs none. Its rows were edited after the plan, and the next run collects them.
+    """
+    return Permanent(
+        f"{source}: has no key, and its rows change from one read to the next, as with a column that holds now(). So "
+        "new rows cannot be told from copied ones; give it a key, or leave that column out",
+        code="key",
+    )
 
 
 class KeyList(msgspec.Struct):

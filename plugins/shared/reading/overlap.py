@@ -264,11 +264,14 @@ class _OverlapCheck:
         return Overlap(newest.low, high, checksums=_compute_checksums(rows, [*lows, newest.low]))
 
 
-def move_cursor_to(request: CollectRequest, start: Any) -> CollectRequest:
-    """Return the request of a shard that begins at the result of `search_late_rows`."""
-    if start is None or request.since is None:
+def move_cursor_to(request: CollectRequest, start: Any, *, skips_ties: bool) -> CollectRequest:
+    """Return the request of a shard, given the results of `search_late_rows` and of `TieCheck.compare_ties`."""
+    since = request.since
+    if since is None or (start is None and not skips_ties):
         return request
-    return replace(request, since=replace(request.since, value=start, inclusive=True))
+    return replace(
+        request, since=replace(since, value=since.value if start is None else start, inclusive=not skips_ties)
+    )
 
 
 def is_below(value: Any, limit: Any) -> bool:

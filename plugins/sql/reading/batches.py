@@ -14,9 +14,8 @@ import msgspec
 from collect_node._data.exact_json import to_json
 from collect_node._plugin.data import EncodedRows
 from collect_node.plugin import Batch, CollectContext, Columns, Record, Schema
-from plugins.shared.tables.row_marks import (
-    find_newest_indexes,
-)
+from plugins.shared.reading.boundary import build_unstable_error
+from plugins.shared.tables.row_marks import find_newest_indexes
 from plugins.sql.database import Column, Database, RowPage
 from plugins.sql.reading import scan
 from plugins.sql.reading.relation import Relation
@@ -67,7 +66,7 @@ class BatchReader(msgspec.Struct, frozen=True):
                 position = last
 
         if context.resume is None:
-            self._require_stable_rows(row_filter)
+            await self._require_stable_rows(row_filter)
         if position is None and context.shard.start is None:  # no row: a sink can still create an empty copy
             yield Batch(self.stream, [], None, None, schema=self.schema)
 
@@ -87,12 +86,15 @@ class BatchReader(msgspec.Struct, frozen=True):
         if context.accepts_columns and not context.accepts_encoding and _fill_columns(batch, rows, page, row_filter):
             return batch
         _fill_records(batch, rows, page, row_filter)
-        self._require_stable_rows(row_filter)
+        await self._require_stable_rows(row_filter)
         return None if batch.rejected else batch
 
-    def _require_stable_rows(self, row_filter: RowFilter | None) -> None:
-        if row_filter is not None and row_filter.keys is not None:
-            row_filter.keys.require_stable_rows(self.relation.name)
+    async def _require_stable_rows(self, row_filter: RowFilter | None) -> None:
+        if row_filter is None or row_filter.keys is None or not row_filter.keys.has_missed_all_rows:
+            return
+        table = self.relation.table
+        if table is None or table[1] not in await self.db.catalog.list_tables(table[0]):
+            raise build_unstable_error(self.relation.name)
 
 
 def _fill_records(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: RowFilter | None) -> None:

@@ -7,13 +7,14 @@ from typing import Any
 import msgspec
 
 from collect_node._data import ordering
-from collect_node.plugin import CollectRequest, PluginContext, Schema, ShardPlan, Since
+from collect_node.plugin import Batch, CollectRequest, PluginContext, Schema, ShardPlan, Since
 from plugins.shared.reading.boundary import BoundaryState, find_restore_doubt
 from plugins.shared.reading.future import EARLIEST_CURSOR, HighestValue
 from plugins.shared.reading.overlap import Search, search_late_rows
+from plugins.shared.reading.ties import TieCheck
 from plugins.sql.database import Database
 from plugins.sql.reading.horizon import OpenWriters, PendingBound
-from plugins.sql.reading.overlap_rows import TableSearch
+from plugins.sql.reading.overlap_rows import TableSearch, read_ties
 from plugins.sql.reading.probing import probe_fields, sample_fields
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.shards import UpperBound, plan_incremental_shards
@@ -115,14 +116,33 @@ class IncrementalPlanner:
 
         return TableSearch(table, table.get_column(self.since.field), keep_result())
 
-    async def plan_shards(self, table: Relation, bound: UpperBound, *, splits: bool = True) -> list[ShardPlan]:
-        """Return the shards of one table. `splits`: cut many rows into ranges of the key."""
+    def leave_out_known_ties(self, table: Relation, bound: UpperBound, batch: Batch) -> None:
+        """Compare the ties of a small table, whose run has only this batch. That needs no further statement."""
+        check = self._build_tie_check(table, bound)
+        if check.is_useful and check.compare_ties(check.select_ties(batch.records), self._late_starts.get(table.name)):
+            batch.records = [row for row in batch.records if not check.is_tie(row[self.since.field])]
+
+    def _build_tie_check(self, table: Relation, bound: UpperBound) -> TieCheck:
+        return TieCheck(self.plugin, self.request, self.source_state, table=table.name, high=bound.present)
+
+    async def plan_shards(self, table: Relation, bound: UpperBound, *, is_small: bool = False) -> list[ShardPlan]:
+        """Return the shards of one table.
+
+        `is_small`: the caller reads all rows at once, so they are not cut into ranges. It calls `leave_out_known_ties`.
+        """
+        late_start = self._late_starts.get(table.name)
+        skips_ties = False
+        check = self._build_tie_check(table, bound)
+        if check.is_useful and not is_small:
+            ties = await read_ties(self.db, table, table.get_column(self.since.field), check)
+            skips_ties = check.compare_ties(ties, late_start)
+
         last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
         refresh = self.plugin.refresh
         if not bound.is_held and (doubt := find_restore_doubt(self.since, bound.present, last, table.name, refresh)):
             self.plugin.report(doubt)
         plans, boundary = await plan_incremental_shards(
-            self.db, table, self.request, bound, last, late_start=self._late_starts.get(table.name), splits=splits
+            self.db, table, self.request, bound, last, late_start=late_start, skips_ties=skips_ties, splits=not is_small
         )
         if boundary.state != last:
             self.source_state[table.name] = msgspec.to_builtins(boundary.state)

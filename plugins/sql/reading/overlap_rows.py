@@ -1,9 +1,11 @@
 """Reads the newest cursor values and keys of tables, for the searches of `plugins.shared.reading.overlap`.
 
-Tables whose cursors and keys have the same types share one statement, so a schema needs few round trips.
+Tables whose cursors and keys have the same types share one statement, so a schema needs few round trips. The
+rows for `plugins.shared.reading.ties` are read table by table.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
@@ -11,12 +13,16 @@ from typing import Any, NamedTuple
 
 from collect_node._data import ordering
 from collect_node._data.values import to_json_value
+from collect_node.plugin import Record
+from plugins.shared.reading.boundary import KeyGroup
 from plugins.shared.reading.overlap import CursorRow, Search, Window
+from plugins.shared.reading.ties import MAX_TIES, TieCheck
 from plugins.sql.database import PLACEHOLDER, Column, Database, Row, SqlCondition, join_and
+from plugins.sql.reading.cursor_boundary import narrow_to_group
 from plugins.sql.reading.keyset import Keyset
 from plugins.sql.reading.relation import Relation, guard_reads
 from plugins.sql.reading.row_filter import build_comparison, is_natively_ordered, is_plain_number, narrow_untyped_column
-from plugins.sql.reading.scan import KeysetScan
+from plugins.sql.reading.scan import PAGE_ROWS, KeysetScan
 
 
 class TableSearch(NamedTuple):
@@ -25,6 +31,19 @@ class TableSearch(NamedTuple):
     relation: Relation
     cursor: Column
     steps: Search[None]
+
+
+async def read_ties(db: Database, relation: Relation, cursor: Column, check: TieCheck) -> list[Record]:
+    """Read the whole rows at the upper bound, until they are too many."""
+    where = narrow_to_group(db, relation, cursor, KeyGroup(check.high, None), "")
+    scan = KeysetScan(db, relation, relation.order, where)
+    ties: list[Record] = []
+    async with contextlib.aclosing(scan.read_slices(None, None, PAGE_ROWS)) as pages:
+        async for page, _ in pages:
+            ties += check.select_ties(scan.convert_page(page)[0])
+            if len(ties) > MAX_TIES:
+                break
+    return ties
 
 
 async def run_searches(db: Database, searches: Sequence[TableSearch]) -> None:

@@ -97,7 +97,8 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     `null_cursors_apart`: the rows without a usable value are in another shard. `group`: only these rows. `horizon`: the
     cursor must not rise above this value, although the run collects higher ones. `recheck`: `until` is computed, so the
     database may round it to the type of the column, and the reader compares each row with it. `start`: the shard
-    begins at this value instead of the cursor, to collect late rows.
+    begins at this value instead of the cursor, to collect late rows. `skips_ties`: it begins above the cursor,
+    because the sinks have the rows with that value.
     """
 
     by: Literal["key", "field", "odd"] = "key"
@@ -110,6 +111,7 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     horizon: Any = None
     recheck: bool = False
     start: Any = None
+    skips_ties: bool = False
 
 
 class FilterResult(NamedTuple):

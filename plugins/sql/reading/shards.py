@@ -130,11 +130,13 @@ async def plan_incremental_shards(
     last_state: BoundaryState,
     *,
     late_start: Any,
+    skips_ties: bool,
     splits: bool,
 ) -> tuple[list[ShardPlan], BoundaryPlan]:
     """Return the shards of an incremental run. Their keys hold only flags.
 
     `last_state`: the state of the previous run. `late_start`: where the search for late rows says to begin, or None.
+    `skips_ties`: see `ShardSpan`.
     """
     since = request.since
     assert since is not None
@@ -169,6 +171,7 @@ async def plan_incremental_shards(
         horizon=bound.horizon,
         recheck=boundary.end != boundary.state.value,
         start=late_start if since.keyed else None,
+        skips_ties=skips_ties,
     )
 
     needs_full_scan = since.value is None or bound.value is None or _choose_order(relation, column) == "key"
@@ -257,7 +260,7 @@ def prepare_scan(
         return create_scan(db, relation, relation.order), shard.end, None
 
     span = msgspec.convert(shard.end, ShardSpan)
-    request = move_cursor_to(request, span.start)
+    request = move_cursor_to(request, span.start, skips_ties=span.skips_ties)
     context = replace(context, request=request)
     column = relation.get_column(selector.field)
     native = is_natively_ordered(column)

@@ -35,7 +35,7 @@ from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, build_relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
 from plugins.sql.reading.scan import MAX_PAGE_BYTES, MAX_SMALL_ROWS
-from plugins.sql.reading.shards import IRREGULAR, has_irregular_key
+from plugins.sql.reading.shards import IRREGULAR, UpperBound, has_irregular_key
 from plugins.sql.reading.sizing import has_few_rows
 from plugins.sql.reading.snapshot import SnapshotPlanner, attach_snapshot, get_holders, pick_version
 from plugins.sql.server import ServerDatabase
@@ -91,6 +91,7 @@ class _Table:
     is_irregular: bool = False
     backfilled_columns: Mapping[str, bool] = dataclasses.field(default_factory=dict)
     highest_cursor: Any = None
+    bound: UpperBound | None = None
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.changed[field, reason] += count
@@ -194,7 +195,7 @@ class SmallTableReader:
             await writers.wait([planner.find_settled_value(highest[name]) for name, planner in planners.items()])
             for name, planner in planners.items():
                 tables[name].highest_cursor = highest[name].report_to_node(planner.since)
-                bounds[name] = await planner.choose_bound(
+                bounds[name] = tables[name].bound = await planner.choose_bound(
                     [tables[name].relation.source], highest[name], max_time, writers
                 )
 
@@ -206,7 +207,7 @@ class SmallTableReader:
                 await run_searches(self.db, searches)
                 for name, planner in planners.items():
                     tables[name].shards = await planner.plan_shards(
-                        tables[name].order_rows(), bounds[name], splits=False
+                        tables[name].order_rows(), bounds[name], is_small=True
                     )
         return planners
 
@@ -296,6 +297,8 @@ class SmallTableReader:
         joined = batches[0]
         if table.planner and len(batches) > 1:
             joined = _join_batches(batches, table.planner.since.field, table.highest_cursor)
+        if table.planner and table.bound:
+            table.planner.leave_out_known_ties(table.relation, table.bound, joined)
         return SmallStream(
             whole,
             joined,

@@ -88,6 +88,7 @@ def test_ids_with_the_same_text_never_share_a_row(mongodb: str) -> None:
 
     assert "expect.dismiss=key-collision" in read_error(url, "b.db", *upsert)[1]
     assert query_sqlite(Path("b.db"), "SELECT _id, at FROM t ORDER BY at") == [("20", 1), ("21", 2)]
+    assert read_result(url, "c.db", *upsert, "--key", "at").rows == 3
     read_result(url, other, *upsert)
     with MongoClient[dict[str, Any]](other) as client:
         assert client.get_default_database().t.count_documents({}) == 3

@@ -1,5 +1,6 @@
 """An incremental copy goes on if its source has lost its newest rows, and stops if they contradict the copy."""
 
+import shutil
 from pathlib import Path
 
 import duckdb
@@ -114,3 +115,22 @@ def test_the_stop_ends_when_a_replica_has_caught_up(tables):
 
     query_sqlite(SOURCE, "UPDATE t SET at = 7, note = 'edited' WHERE id = 1; INSERT INTO t VALUES (3, 8, 'c')")
     assert (read_result(*command).warnings, read_copy()) == ([], [(1, "edited"), (2, "b"), (3, "c")])
+
+
+@pytest.mark.parametrize("tables", [(), ("--table", "t")])
+def test_a_restored_target_stops_alone(tables):
+    Path("list.csv").write_text("id\na\nc\n")
+    command = ("{target.id}.db", "b.db", *tables, "--targets", "list.csv", "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
+    shutil.copy(SOURCE, "c.db")
+    read_result(*command)
+
+    query_sqlite(Path("c.db"), "DELETE FROM t WHERE id = 3")
+    for change in ("DELETE FROM t WHERE id > 1; INSERT INTO t VALUES (2, 0, 'new')", "INSERT INTO t VALUES (4, 0, '')"):
+        query_sqlite(SOURCE, change)
+        failed = read_result(*command, code=3).failed_targets
+        assert (len(failed), "seems to be restored" in str(failed)) == (1, True)
+    assert query_sqlite(Path("b.db"), "SELECT note FROM t WHERE _target = 'a' AND id > 1") == [("lost",), ("lost",)]
+
+    read_result(*command, "--target", "a", "--reload")
+    assert read_result(*command).warnings == []

@@ -481,8 +481,39 @@ async def test_a_late_row_is_collected(task, kind, values, keyed):
     task.run(f"{INSERT} (2, {late})")
     task.hours_passed = 24
     assert await collect_new(task, known) == [2]
-    assert await task.collect() == ([3] if keyed else []), "an upsert reads only the row at its cursor again"
+    assert await task.collect() == []
     assert not task.alerts
+
+
+@pytest.mark.parametrize("count", [1, 100], ids=["records", "columns"])
+async def test_an_upsert_gets_the_rows_at_its_cursor_again_only_if_they_have_changed(task, count):
+    task.keyed = True
+    ties = list(range(1, count + 1))
+    rows = ", ".join(f"({number}, '2024-01-31', 1.5)" for number in ties)
+    task.run(
+        "CREATE TABLE t (id int PRIMARY KEY, at date, price decimal(9, 2))", f"{INSERT} (0, '2024-01-02', 1), {rows}"
+    )
+    assert await task.collect() == [0, *ties]
+    assert await task.collect() == []
+
+    task.run("UPDATE t SET price = 2 WHERE id = 1")
+    assert await task.collect() == ties
+    assert await task.collect() == []
+
+    assert await task.collect(f"{INSERT} (500, '2024-01-31', 1)") == []
+    assert await task.collect() == [*ties, 500]
+    assert await task.collect() == []
+
+
+@pytest.mark.parametrize("task", ["postgresql"], indirect=True)
+async def test_a_row_without_a_key_that_is_edited_after_the_plan_comes_with_the_next_run(task):
+    task.run("CREATE TABLE t (id int, at int, note int)", f"{INSERT} (1, 1, 0)")
+    assert await task.collect() == [1]
+
+    task.run(f"{INSERT} (2, 2, 0)")
+    assert await task.collect("UPDATE t SET note = 1 WHERE id = 2") == []
+    assert await task.collect() == [2]
+    assert await task.collect() == []
 
 
 @pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
