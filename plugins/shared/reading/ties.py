@@ -21,7 +21,7 @@ from collect_node.plugin import CollectRequest, Columns, PluginContext, Record
 
 MAX_TIES = 10_000
 """A plan reads at most this many ties. The run may have to read them once more."""
-CHECKSUM_BITS = 48
+CHECKSUM_MODULUS = 1 << 48
 
 
 class TieCheck:
@@ -89,4 +89,4 @@ class TieCheck:
 def _compute_checksum(ties: Sequence[Record]) -> int:
     """Return a number that does not depend on the order of the rows."""
     texts = (msgspec.json.encode(to_json_value(row), order="deterministic") for row in ties)
-    return sum(map(xxhash.xxh3_64_intdigest, texts)) % 2**CHECKSUM_BITS
+    return sum(map(xxhash.xxh3_64_intdigest, texts)) % CHECKSUM_MODULUS
