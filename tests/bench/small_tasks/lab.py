@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import multiprocessing
+import os
 import socket
 import string
 import tempfile
@@ -19,7 +20,7 @@ from pymongo import AsyncMongoClient
 
 from collect_node.schema.connections import ConnectionSpec
 from tests.bench.small_tasks.api import serve_api
-from tests.scenarios.mesh import LAN_SETUP, Mesh
+from tests.scenarios.mesh import LAN_SETUP, Mesh, NodeSetup
 from tests.support.servers import run_mongodb, run_mysql, run_postgresql
 
 Spec = dict[str, Any]
@@ -97,16 +98,30 @@ async def _query_mysql(url: str, statement: str) -> Any:
 
 @dataclass
 class Lab:
-    """What the measurements share. `api`: the URL of `run_api`. `scale`: multiplies the numbers of tasks."""
+    """What the measurements share.
+
+    Attributes:
+        api: The URL of `run_api`.
+        scale: Multiplies the numbers of tasks.
+        tree: The files of another revision, which the nodes run instead of this one.
+        profiles: The folder for the profiles of the nodes' processes, if they are to be profiled; see `calls`.
+    """
 
     api: str
     scale: float
+    tree: Path | None = None
+    profiles: Path | None = None
 
     def scale_count(self, count: int) -> int:
         return max(1, round(count * self.scale))
 
     def build_fetch_task(self, number: int) -> Spec:
         return {"source": {"plugin": "http", "url": f"{self.api}/items/{number}"}, "sink": {"plugin": "discard"}}
+
+    def _build_setup(self) -> NodeSetup:
+        folders = [self.tree, self.profiles and Path(__file__).with_name("profiling")]
+        path = os.pathsep.join(map(str, filter(None, folders)))
+        return LAN_SETUP._replace(wrap=("env", f"PYTHONPATH={path}", f"BENCH_PROFILES={self.profiles or ''}"))
 
     @contextlib.asynccontextmanager
     async def run_mesh(
@@ -117,7 +132,7 @@ class Lab:
         `config`: more sections of node.toml.
         """
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-            mesh = Mesh(Path(folder), string.ascii_lowercase[:nodes], place=lambda _: LAN_SETUP)
+            mesh = Mesh(Path(folder), string.ascii_lowercase[:nodes], place=lambda _: self._build_setup())
             mesh.config.write_text(mesh.config.read_text() + _CONFIG + config)
             mesh.config.with_name("jobs.py").write_text(_CODE)
             async with mesh, mesh.nodes[0].open_client() as client:

@@ -77,13 +77,13 @@ class Cost(NamedTuple):
 async def measure_load(lab: Lab, load: Load) -> Cost:
     """Measure from the first submit until the last task has succeeded. Fails if a task fails or a row is missing."""
     count = lab.scale_count(load.tasks)
-    lines = _encode_tasks(load.build_task, range(count))
+    lines = encode_tasks(load.build_task, range(count))
     async with lab.run_mesh(load.nodes, load.sink) as mesh, mesh.nodes[0].open_client() as client:
         warm_tasks = await _warm_up(mesh, lambda number: load.build_task(count + number))
 
         async def run_tasks() -> None:
-            await _submit_tasks(mesh, lines, is_bulk=load.is_bulk, pace=load.pace)
-            await _wait_for_successes(client, warm_tasks + count)
+            await submit_tasks(mesh, lines, is_bulk=load.is_bulk, pace=load.pace)
+            await wait_for_successes(client, warm_tasks + count)
 
         async with probe_mesh([node.url for node in mesh.nodes], load.requests) as latencies:
             usage = await _measure_usage(mesh, run_tasks())
@@ -119,19 +119,19 @@ async def measure_mesh_cost(lab: Lab, sink: Sink, nodes: int, tasks_per_node: in
     of tasks grows with the mesh, as it does for users. Fails if a task fails or a row is missing.
     """
     count = lab.scale_count(tasks_per_node * nodes)
-    first_lines = _encode_tasks(sink.build_real_task, range(count))
-    measured_lines = _encode_tasks(sink.build_real_task, range(count, 2 * count))
+    first_lines = encode_tasks(sink.build_real_task, range(count))
+    measured_lines = encode_tasks(sink.build_real_task, range(count, 2 * count))
     async with lab.run_mesh(nodes, sink) as mesh, mesh.nodes[0].open_client() as client:
         warm_tasks = await _warm_up(mesh, lambda number: sink.build_real_task(2 * count + number))
-        await _submit_tasks(mesh, first_lines)
-        await _wait_for_successes(client, warm_tasks + count)
+        await submit_tasks(mesh, first_lines)
+        await wait_for_successes(client, warm_tasks + count)
         await asyncio.sleep(SETTLE_SECONDS)
 
         idle = await _measure_usage(mesh, asyncio.sleep(IDLE_SECONDS))
 
         async def run_tasks() -> None:
-            await _submit_tasks(mesh, measured_lines)
-            await _wait_for_successes(client, warm_tasks + 2 * count)
+            await submit_tasks(mesh, measured_lines)
+            await wait_for_successes(client, warm_tasks + 2 * count)
 
         busy = await _measure_usage(mesh, run_tasks())
 
@@ -185,10 +185,10 @@ async def measure_steady_load(lab: Lab, sink: Sink, tasks: int, rate: int) -> tu
     count = lab.scale_count(tasks)
     async with lab.run_mesh(3, sink, rate=f"{rate}/s") as mesh, mesh.nodes[0].open_client() as client:
         warm_tasks = await _warm_up(mesh, lambda number: sink.build_real_task(count + number))
-        await _submit_tasks(mesh, _encode_tasks(sink.build_real_task, range(count)))
+        await submit_tasks(mesh, encode_tasks(sink.build_real_task, range(count)))
 
         async with probe_mesh([node.url for node in mesh.nodes], ("status", "pause", "edit")) as latencies:
-            backlog = asyncio.create_task(_wait_for_successes(client, warm_tasks + count))
+            backlog = asyncio.create_task(wait_for_successes(client, warm_tasks + count))
             delays = await _time_changes(mesh, until=backlog)
             await backlog
     return latencies, delays
@@ -228,7 +228,7 @@ async def measure_waiting_memory(lab: Lab, sink: Sink, tasks: int) -> float:
         sizes = []
         # The first tasks start the workers, and allocate the buffers of a submit.
         for numbers in (range(count, count + BULK_CLIENTS * BATCH_SIZE), range(count)):
-            await _submit_tasks(mesh, _encode_tasks(sink.build_real_task, numbers))
+            await submit_tasks(mesh, encode_tasks(sink.build_real_task, numbers))
             await asyncio.sleep(2 * SETTLE_SECONDS)
             sizes.append(rates.read_resident_bytes(node))
     return (sizes[1] - sizes[0]) / count
@@ -240,9 +240,9 @@ async def measure_bulk_commands(lab: Lab, sink: Sink, tasks: int) -> dict[str, f
     Each step includes the second after its answer, less what the node spends in a second anyway.
     """
     count = lab.scale_count(tasks)
-    lines = _encode_tasks(sink.build_real_task, range(count))
+    lines = encode_tasks(sink.build_real_task, range(count))
     async with lab.run_mesh(1, sink, rate="1/h") as mesh, mesh.nodes[0].open_client() as client:
-        await _submit_tasks(mesh, lines[:1])  # starts the workers
+        await submit_tasks(mesh, lines[:1])  # starts the workers
         await asyncio.sleep(SETTLE_SECONDS)
 
         async def measure_step(step: Awaitable[object]) -> float:
@@ -257,7 +257,7 @@ async def measure_bulk_commands(lab: Lab, sink: Sink, tasks: int) -> dict[str, f
         async def send_command(action: str) -> None:
             assert await client.control_tasks(action, all=True) >= 0.9 * count
 
-        seconds = {"submit": await measure_step(_submit_tasks(mesh, lines))}
+        seconds = {"submit": await measure_step(submit_tasks(mesh, lines))}
         for action in ("pause", "resume", "cancel"):
             seconds[action] = await measure_step(send_command(action))
     return seconds
@@ -297,7 +297,7 @@ def measure_queue(lab: Lab, module: str, tasks: int) -> float:
         return float(subprocess.check_output(command, cwd=ROOT, env={**os.environ, "QUEUE_URL": url}))
 
 
-def _encode_tasks(build_task: Callable[[int], Spec], numbers: range) -> list[bytes]:
+def encode_tasks(build_task: Callable[[int], Spec], numbers: range) -> list[bytes]:
     return [msgspec.json.encode(build_task(number)) for number in numbers]
 
 
@@ -312,7 +312,7 @@ async def _warm_up(mesh: Mesh, build_task: Callable[[int], Spec]) -> int:
     return count
 
 
-async def _submit_tasks(mesh: Mesh, lines: Sequence[bytes], *, is_bulk: bool = True, pace: float | None = None) -> None:
+async def submit_tasks(mesh: Mesh, lines: Sequence[bytes], *, is_bulk: bool = True, pace: float | None = None) -> None:
     """Submit through all nodes. The arguments are those of `Load`."""
     size, clients = (BATCH_SIZE, BULK_CLIENTS) if is_bulk else (1, SINGLE_CLIENTS)
     starts = iter(range(0, len(lines), size))
@@ -332,7 +332,7 @@ async def _submit_tasks(mesh: Mesh, lines: Sequence[bytes], *, is_bulk: bool = T
     await asyncio.gather(*map(send_requests, range(clients)))
 
 
-async def _wait_for_successes(client: AsyncClient, count: int) -> None:
+async def wait_for_successes(client: AsyncClient, count: int) -> None:
     async with asyncio.timeout(LOAD_TIMEOUT):
         while True:
             states = (await client.get_cluster()).tasks

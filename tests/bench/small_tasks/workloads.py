@@ -33,7 +33,9 @@ class Result(NamedTuple):
     bookkeeping: float
 
 
-def _build_task(lab: Lab, sink: Sink, kind: str, number: int) -> Spec:
+def build_task(lab: Lab, sink: Sink, kind: str, number: int) -> Spec:
+    if kind == "fetch":
+        return lab.build_fetch_task(number)
     task = sink.build_real_task(number)
     task["source"]["url"] = f"{kind}/{number}"
     if kind == "compute":
@@ -51,13 +53,13 @@ async def measure_batches(lab: Lab, sink: Sink, kind: str, sizes: Sequence[int])
     async with asyncpg.create_pool(sink.url, min_size=1) as db:
         await db.execute("DROP SCHEMA IF EXISTS public, _collect CASCADE; CREATE SCHEMA public")
         async with lab.run_mesh(1, sink) as mesh:
-            await _run_batch(mesh, "warm", [_build_task(lab, sink, kind, number) for number in range(WARM_UP_TASKS)])
+            await _run_batch(mesh, "warm", [build_task(lab, sink, kind, number) for number in range(WARM_UP_TASKS)])
             bytes_before = await _measure_bookkeeping(db)
 
             costs = []
             count = WARM_UP_TASKS
             for size in map(lab.scale_count, sizes):
-                tasks = [_build_task(lab, sink, kind, number) for number in range(count, count + size)]
+                tasks = [build_task(lab, sink, kind, number) for number in range(count, count + size)]
                 costs.append(await _run_batch(mesh, f"from-{count}", tasks))
                 count += size
 
