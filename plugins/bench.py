@@ -22,7 +22,7 @@ from collect_node.plugin import (
     SinkContext,
     Source,
 )
-from plugins.catalog.capabilities import CommitsGroups, RunCommit
+from plugins.catalog.capabilities import AnnouncesEnd, CommitsGroups, RunCommit
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 MAX_CELLS = 500_000
@@ -39,7 +39,7 @@ class BenchOptions(PluginOptions, kw_only=True):
     payload: Annotated[str, about("Any text. It has no effect.", "x")] = ""
 
 
-class BenchSource(Source[BenchOptions]):
+class BenchSource(Source[BenchOptions], AnnouncesEnd):
     """Synthetic rows, always the same. One shard; positions count rows."""
 
     defining_options = frozenset({"records", "record_bytes", "columns", "payload"})
@@ -56,6 +56,7 @@ class BenchSource(Source[BenchOptions]):
         start = position or context.shard.start or 0
         while start < options.records:
             end = min(start + size, options.records)
+            self.is_at_end = end == options.records
             yield Batch(
                 stream="",
                 records=[{"c1": str(number), **filler} for number in range(start, end)],

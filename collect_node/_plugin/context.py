@@ -466,6 +466,8 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     - `expects_one_record`: The task declares that a single record is data, whatever it looks like.
     - `sibling_group`: A name that the targets of a list, the slices of a range or the tasks of a task batch share,
       because they ask the same API. It is "" for any other task.
+    - `request_plans`: A table for what follows from the options alone. All tasks that share it have equal options,
+      apart from the plain values of their requests; see `node.spec.plain_requests`. None: the task shares nothing.
     - `page_end`: For a target that is a page of an API, the page or offset of the next target, as in "page=5".
     - `discards_records`: Nothing uses the records, so only the requests matter.
     - `max_download`: The most bytes that the plugin may copy from one response into a temporary file.
@@ -524,6 +526,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
 
     expects_one_record: bool = False
     sibling_group: str = ""
+    request_plans: dict[Hashable, Any] | None = None
     page_end: str = ""
     discards_records: bool = False
     max_download: int = MAX_DOWNLOAD

@@ -22,6 +22,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     problems     collects the errors of a task; finds the fields in which two specs differ
     shape_keys   defines when two tasks have the same shape
     shapes       checks once what the tasks of a shape have in common
+    plain_requests  separates the values of an API request that need no check
     effective    decodes stored specs; says where a run starts
     edits        applies later changes to a spec, and merges concurrent ones
     masks        conceals positions and cursors; keeps the masks of an edit that lost a conflict; lists their secrets

@@ -4,7 +4,7 @@
 decides:
 
 1. It sends the same request to an API as an earlier task, except for plain values in the path, the query and the body.
-   No check depends on those.
+   No check depends on those; see `plain_requests`.
 2. Its options can name no address, secret or placeholder. Their types are checked.
 3. Its source gets all checks of a source, which include those of its connection and of the hosts of its secrets.
 
@@ -15,7 +15,6 @@ A bulk submit has shapes of its own. Single submits share theirs, and each reque
 from the mesh with the state of the mesh at that moment. So no change has to be announced to the cache.
 """
 
-import re
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -30,10 +29,10 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.check import CheckedSpec, SpecChecker, encode_spec, may_have_time_placeholder
-from node.spec.credentials import list_url_credentials
 from node.spec.effective import contains_placeholder, has_placed_sides
 from node.spec.model import SpecContext
 from node.spec.placeholders import CHECKED_OPTIONS
+from node.spec.plain_requests import PlainRequest, split_request
 from node.spec.shape_keys import CROSS_CHECKED_OPTIONS, SHAPE_OPTIONS
 from node.spec.streams import knows_keys
 from node.spec.target_templates import MARK
@@ -52,8 +51,6 @@ MAX_SOURCE_BYTES = 2048
 
 _FULL_CHECK_OPTIONS = frozenset({*CROSS_CHECKED_OPTIONS, "path"})
 """A task with one of these options of its source gets the full check. A `path` decides which roots the task needs."""
-_PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
-"""The start of a URL, and a path and query without placeholders and escapes."""
 _PRIORITY = next(field for field in msgspec.structs.fields(TaskSpec) if field.name == "priority")
 _DEFAULT_PRIORITY = _PRIORITY.default
 _decode_priority = msgspec.json.Decoder(_PRIORITY.type).decode
@@ -96,21 +93,6 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
     inputs: ShapeInputs | None = None
 
 
-class _SplitRequest(msgspec.Struct, frozen=True):
-    """The API request of a task, split into its plain values and everything else.
-
-    Attributes:
-        key: The task without the plain values of its request.
-        path: The plain path and query of its URL.
-        values: The options `params` and `body`, which hold the other plain values.
-
-    """
-
-    key: bytes
-    path: str
-    values: PluginTable
-
-
 class ShapeCache:
     """A cache of the newest shapes. Each key includes the tenant of the sender's token."""
 
@@ -146,9 +128,9 @@ class ShapeChecker:
             return None
         key, source, priority = parts
 
-        request = _split_request(key, source) if "url" in source else None
-        if request is not None and (shape := self._find_shape(request.key)):
-            own = request.values | {"url": shape.base_url + request.path}
+        request = split_request(source)
+        if request is not None and (shape := self._find_shape(key + request.key)):
+            own = {name: source[name] for name in request.values} | {"url": shape.base_url + request.path}
             return _build_task(shape, shape.sample.spec.source | own, priority)
 
         shape = self._find_shape(key)
@@ -156,7 +138,7 @@ class ShapeChecker:
             return None
         checked = _build_task(shape, source, priority)
         if request is not None:
-            self._add_request_shape(request, replace(shape, sample=checked))
+            self._add_request_shape(key, request, replace(shape, sample=checked))
         return checked
 
     def check_in_full(self, text: bytes) -> CheckedSpec:
@@ -244,13 +226,13 @@ class ShapeChecker:
             return False
         return True
 
-    def _add_request_shape(self, request: _SplitRequest, shape: Shape) -> None:
+    def _add_request_shape(self, key: bytes, request: PlainRequest, shape: Shape) -> None:
         """Cache a shape for the tasks whose API request differs from the sample's only in plain values."""
         spec = shape.sample.spec
         if get_traits(spec.source).is_api and len(shape.sample.data) <= MAX_TASK_BYTES:
             base_url = spec.source["url"].removesuffix(request.path)
             inputs = self._record_inputs(spec)
-            self._cache.add_shape(request.key, replace(shape, base_url=base_url, inputs=inputs))
+            self._cache.add_shape(key + request.key, replace(shape, base_url=base_url, inputs=inputs))
 
     def _record_inputs(self, spec: TaskSpec) -> ShapeInputs | None:
         if not self._is_shared:
@@ -275,36 +257,6 @@ def pick_samples(specs: Sequence[CheckedSpec]) -> Sequence[CheckedSpec]:
 def _build_task(shape: Shape, source: PluginTable, priority: int) -> CheckedSpec:
     spec = replace(shape.sample.spec, source=source, priority=priority)
     return CheckedSpec(encode_spec(spec), spec.tenant, None, spec, shape.sample.hints, shape.key)
-
-
-def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:
-    """Separate the plain values in the URL, `params` and `body` of an API request from the rest of its task.
-
-    `key` is the key of the task's shape. Returns None if the URL is not a string.
-    """
-    url = source["url"]
-    if type(url) is not str:
-        return None
-
-    start, path = url, ""
-    match = _PLAIN_URL.fullmatch(url)
-    if match and ".." not in url and not ("?" in url and list_url_credentials(url)):
-        # The path of an absolute URL decides whether it lies below the connection.
-        is_relative = match[1] in ("", "/")
-        if is_relative or "connection" not in source:
-            start, path = match.groups()
-
-    common = source | {"url": [start, bool(path)]}
-    values = {}
-    for option in ("params", "body"):
-        if type(table := source.get(option)) is dict and "secret" not in table:
-            values[option] = table
-            common[option] = {name: "" if _is_plain_value(value) else value for name, value in table.items()}
-    return _SplitRequest(key + _encode(common), path, values)
-
-
-def _is_plain_value(value: object) -> bool:
-    return type(value) in (int, float, bool) or (type(value) is str and "{" not in value)
 
 
 def _has_shape(checked: CheckedSpec) -> bool:

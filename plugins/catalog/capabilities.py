@@ -499,6 +499,12 @@ class VisitsSites(Capability):
         """Read one of many targets, and keep no state for a later run. `sites`: for what they learn about each site."""
 
 
+class AnnouncesEnd(Capability):
+    """The source knows which batch is its last one. It sets `is_at_end` before it yields that batch."""
+
+    is_at_end: bool = False
+
+
 class ChoosesOptions(Capability):
     """The source chooses options that the task leaves open. It knows them once it has read its first records."""
 
@@ -556,6 +562,9 @@ class DisposesState(Capability):
 class TransformsManyRuns(Capability):
     """The transform remembers nothing and has no side effect, so one instance serves the small runs of many tasks."""
 
+    reaches_nested: bool = True
+    """Whether `list_received_fields` may name more than the fields of the batch."""
+
     @abstractmethod
     def apply_to_many(self, batches: Sequence[Batch]) -> list[Batch] | None:
         """Return for each batch what `apply` of a new instance would. It is called where `apply` would be.
@@ -569,5 +578,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites,
+    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites, AnnouncesEnd,
 )  # fmt: skip

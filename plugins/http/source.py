@@ -44,6 +44,7 @@ from collect_node.plugin import (
     Stream,
 )
 from plugins.catalog.capabilities import (
+    AnnouncesEnd,
     ChecksFirstRequest,
     ChoosesOptions,
     DefaultsToUtc,
@@ -79,7 +80,9 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, ChecksFirstRequest, DefaultsToUtc):
+class HttpSource(
+    Source[HttpOptions], AnnouncesEnd, ChoosesOptions, HandlesFutureTimes, ChecksFirstRequest, DefaultsToUtc
+):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -214,7 +217,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
                 elif selection.exceeded_bounds and (doubt := find_shifted_period(selection, self.options)):
                     self.context.report(doubt)
 
-                self._has_unread_pages = batch.end is not DONE
+                self.is_at_end = batch.end is DONE
+                self._has_unread_pages = not self.is_at_end
                 if self._has_unread_pages:
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
                 for report in self._encodings:

@@ -347,6 +347,8 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
 
         self._step = self._build_expression_step(options.expressions)
         self.runs_in_thread = self._step is not None
+        inputs = (name for expression in options.expressions.list_all() for name in expression.inputs)
+        self.reaches_nested = bool(options.flatten) or any("." in name for name in inputs)
         self._narrowed = functools.lru_cache(maxsize=16)(self._build_narrowed)
 
         self._casts = {
@@ -484,8 +486,7 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
         """Also list the fields within objects, which `flatten` and expressions reach."""
         separator = self.options.flatten
         fields = list_batch_fields(batch)
-        inputs = (name for expression in self.options.expressions.list_all() for name in expression.inputs)
-        if not (separator or any("." in name for name in inputs)):
+        if not self.reaches_nested:
             return fields
         schema = flatten_schema(batch.schema, separator or ".")
         records = self._flatten_records(batch, schema, {}, separator or ".")

@@ -11,8 +11,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from msgspec.structs import replace
+
 from collect_node.plugin import ShardPlan
-from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport, Jobs
+from node.core.protocol.jobs import AlikeSuccesses, BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport, Jobs
 from node.core.protocol.wire import ReportState, WireReport, unpack_report
 from sharding.ownership import Token
 from tests.sim import secrecy
@@ -281,7 +283,8 @@ class ModelRunner:
             table.pop(job.key, None)
         if job.key in self.bundled and state == "done" and not report.initial_records:
             bundle = self.bundled.pop(job.key)
-            self.report(BundleReport(bundle, [(report.counts, [job.key])]))
+            alike = AlikeSuccesses(replace(report.counts, bytes=0), [job.key], [report.counts.bytes])
+            self.report(BundleReport(bundle, [alike]))
         else:
             self._leave_bundle(job.key, state)
             self.report(report)

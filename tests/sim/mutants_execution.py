@@ -10,7 +10,7 @@ from collect_node._data import ordering
 from gossip.member import MemberState
 from node.core import name_conflicts, user_facts
 from node.core.name_conflicts import NameConflicts
-from node.core.protocol.jobs import JobCounts
+from node.core.protocol.jobs import AlikeSuccesses, JobCounts
 from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.circuit_breaker import CheckVerdict
@@ -203,7 +203,7 @@ def one_success_counts_for_its_bundle() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def report_bundle(self: Executor, report: Any, now: float) -> Any:
-            report.done.append((JobCounts(), list(report.bundle.specs)))
+            report.done.append(AlikeSuccesses(JobCounts(), list(report.bundle.specs), [0] * len(report.bundle.specs)))
             return real(self, report, now)
 
         return report_bundle

@@ -756,14 +756,23 @@ def is_plain_success(report: JobReport) -> bool:
     It cannot hold rejected rows, changed values, schema changes or warnings. Nor is it enough if the job found records
     in its sink: an earlier attempt committed them and could not report it, and that fact counts only one attempt.
     """
-    counts = report.counts
-    has_rejects = report.letters or counts.dead or counts.drops
-    has_notices = counts.changed or counts.schema_changes or counts.warnings
-    return report.state == "done" and not (has_rejects or has_notices or report.initial_records)
+    return report.state == "done" and has_plain_counts(report.counts) and not (report.letters or report.initial_records)
+
+
+def has_plain_counts(counts: JobCounts) -> bool:
+    return not (counts.dead or counts.drops or counts.changed or counts.schema_changes or counts.warnings)
+
+
+class AlikeSuccesses(msgspec.Struct, frozen=True, array_like=True):
+    """Jobs that have passed `is_plain_success` with the same counts, apart from the bytes that each has read."""
+
+    counts: JobCounts
+    keys: list[JobKey]
+    sizes: list[int]
 
 
 class BundleReport(msgspec.Struct, frozen=True):
-    """A runner's report on a bundle. `done` lists the jobs that have passed `is_plain_success`, grouped by counts."""
+    """A runner's report on the jobs of a bundle that have succeeded."""
 
     bundle: JobBundle
-    done: list[tuple[JobCounts, list[JobKey]]]
+    done: list[AlikeSuccesses]

@@ -32,7 +32,7 @@ from gossip.identity import NodeId
 from gossip.member import PeerRotation
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
-from node.core.protocol.jobs import BundleReport, DoneReport, Job, JobBundle, JobKey, JobReport, Jobs, StoppedReport
+from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport, Jobs, StoppedReport
 from node.core.protocol.wire import pack_report
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.endpoints import FailingEndpoints
@@ -418,16 +418,15 @@ class Executor:
         successes = []
         jobs, owner, started = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
         if self.failing_endpoints and report.done:  # one job stands for all, to keep small tasks cheap
-            self.failing_endpoints.record_success(bundle.build_job(report.done[0][1][0]), started)
-        for counts, keys in report.done:
-            # These jobs have got leases of their own in the meantime.
-            for key in [key for key in keys if key not in jobs]:
-                self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
-            if bundled_keys := [key for key in keys if key in jobs]:
-                jobs.difference_update(bundled_keys)
-                successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
+            self.failing_endpoints.record_success(bundle.build_job(report.done[0].keys[0]), started)
+        for alike in report.done:
+            success = messages.BundleSucceeded(alike.keys, alike.counts, bundle.first.token, sizes=alike.sizes)
+            if not jobs.issuperset(success.keys):
+                success = self._report_separate_leases(success, jobs, now)
+            if success.keys:
+                jobs.difference_update(success.keys)
+                successes.append(success)
 
-        successes = _merge_successes(successes)
         for success in successes:
             count = len(success.keys)
             self.places.add_jobs(bundle.first, -count)
@@ -441,6 +440,16 @@ class Executor:
         for success in successes:
             self._send_bundle_success(owner, success, now)
         return []
+
+    def _report_separate_leases(
+        self, success: messages.BundleSucceeded, bundled: set[JobKey], now: float
+    ) -> messages.BundleSucceeded:
+        """Report the jobs that have got leases of their own in the meantime, and return the success of the others."""
+        sizes = dict(zip(success.keys, success.list_sizes(), strict=True))
+        for key in [key for key in success.keys if key not in bundled]:
+            self.handle_report(success.build_report(key), now)
+            del sizes[key]
+        return msgspec.structs.replace(success, keys=list(sizes), sizes=list(sizes.values()))
 
     def _send_bundle_success(self, owner: NodeId, success: messages.BundleSucceeded, now: float) -> None:
         self._unacked_successes.update(dict.fromkeys(success.keys, (success, owner, now + RESEND_INTERVAL)))
@@ -567,16 +576,3 @@ class Executor:
         effects = self._effects
         self._effects = []
         return effects, local
-
-
-def _merge_successes(successes: list[messages.BundleSucceeded]) -> list[messages.BundleSucceeded]:
-    """Merge the successes of one bundle that differ only in the bytes read. Responses rarely have the same size."""
-    merged: dict[bytes, messages.BundleSucceeded] = {}
-    for success in successes:
-        counts = msgspec.structs.replace(success.counts, bytes=0)
-        encoded = msgspec.msgpack.encode(counts)
-        if encoded not in merged:
-            merged[encoded] = messages.BundleSucceeded([], counts, success.token)
-        merged[encoded].keys.extend(success.keys)
-        merged[encoded].sizes.extend(success.list_sizes())
-    return list(merged.values())

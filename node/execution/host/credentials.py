@@ -44,6 +44,7 @@ class UsedCredentials(msgspec.Struct, frozen=True):
         secret_values: The values that must be masked in texts.
         first_connections: Each connection as it was first read, by name.
         first_secrets: The value of each secret as it was first read, by name.
+        first_hosts: The hosts to which each of these secrets was bound then.
         command_passwords: The passwords that were obtained by running a command.
 
     """
@@ -51,6 +52,7 @@ class UsedCredentials(msgspec.Struct, frozen=True):
     secret_values: set[str] = set()
     first_connections: dict[str, connections.Connection] = {}
     first_secrets: dict[str, str] = {}
+    first_hosts: dict[str, tuple[str, ...] | None] = {}
     command_passwords: set[Renewable[str]] = set()
 
 
@@ -259,9 +261,10 @@ class JobCredentials:
             remedy = explain_grant(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
 
-        value, _ = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
+        value, hosts = used[name] = used.get(name) or self._host.secrets.get_with_hosts(name)
         self.secret_values.update(connections.iter_credential_forms(value))
         self.used.first_secrets.setdefault(name, value)
+        self.used.first_hosts.setdefault(name, hosts)
         return value
 
     async def replace_secret(self, table: Mapping[str, Any], path: Sequence[str | int], value: str, task: str) -> bool:
@@ -298,6 +301,23 @@ class JobCredentials:
             return any(secrets.read_connection(tenant, name).spec != old.spec for name, old in first_connections)
         except Retryable:  # it is being replaced, or was deleted
             return True
+
+    def are_all_current(self) -> bool:
+        """Check that a new job would get exactly the same secrets and connections, with the same hosts and rights."""
+        used = self.used
+        if used.command_passwords:  # they may have expired
+            return False
+        secrets = self._host.secrets
+        try:
+            for name, value in used.first_secrets.items():
+                if secrets.get_with_hosts(name) != (value, used.first_hosts[name]):
+                    return False
+            for name, connection in used.first_connections.items():
+                if secrets.read_connection(self._info.job.tenant, name) != connection:
+                    return False
+        except Retryable:  # it is being replaced, or was deleted
+            return False
+        return True
 
     def discard_command_passwords(self) -> bool:
         """Forget the passwords that commands have printed, so that they are fetched again. Return whether any exist."""

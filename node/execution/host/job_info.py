@@ -4,7 +4,7 @@ import functools
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
@@ -209,6 +209,15 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return f"batch {job.batch.name}"
         has_siblings = job.target or job.hints.get(LIST_HINT) or job.mode == "range"
         return f"{name_main_task(job.key.task)} {self.stream_name}" if has_siblings else ""
+
+    def describe_run(self) -> dict[str, Any]:
+        """Return the fields of a source's `InternalContext` that differ among the leases of one shape."""
+        job = self.job
+        return {
+            "sibling_group": self.sibling_group,
+            "task_batch": job.batch.name if job.batch else "",
+            "load_time": datetime.fromtimestamp(job.load_ms / 1000, UTC) if job.load_ms else None,
+        }
 
     @property
     def discards_records(self) -> bool:

@@ -5,10 +5,11 @@ import logging
 import threading
 from collections.abc import Collection, Sequence
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
+from collect_node._plugin import context
 from collect_node._plugin.context import WriteReport
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
@@ -53,6 +54,31 @@ current_notices = ContextVar["JobNotices"]("current_notices")
 """The notices of the job on whose behalf the current asyncio task or thread of a worker runs."""
 _pending_lock = threading.RLock()
 """Guards `JobNotices.pending`, to which the plain methods of a plugin add from their thread."""
+
+
+class TakesNotices(Protocol):
+    """What the context of a plugin needs from `JobNotices`, which describes each method."""
+
+    def warn(self, text: str) -> None: ...
+
+    def add_plugin_note(self, text: str) -> None: ...
+
+    def count_changed_values(self, field: str, reason: str, count: int) -> None: ...
+
+    def report_schema_change(self, text: str) -> None: ...
+
+    def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None: ...
+
+    def report_times(self, names: Sequence[str]) -> None: ...
+
+    def report_writes(self, report: WriteReport) -> None: ...
+
+    def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None: ...
+
+    def describe_holder(self) -> str: ...
+
+    @property
+    def raise_alert(self) -> context.RaiseAlert: ...
 
 
 class JobNotices:

@@ -11,6 +11,8 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
+import msgspec
+
 from collect_node._plugin.context import Metrics
 from collect_node.plugin import Permanent, Retryable
 from node.base.calls import Ask
@@ -128,8 +130,7 @@ class AcquiredLock:
             raise Retryable("the lock could not be renewed in time; another holder may have it", code="lock-lost")
 
 
-@dataclass(eq=False, repr=False)
-class TaskLocks:
+class TaskLocks(msgspec.Struct, frozen=True):
     """The named locks of one task. `holder()`: the name that other clients see as the holder."""
 
     ask: Ask

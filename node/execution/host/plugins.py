@@ -14,7 +14,8 @@ from collect_node._plugin.bookmarks import LAST_RESULT_KEY, LAST_RESULTS_HINT
 from collect_node._plugin.changes import ChangeContext, TableState
 from collect_node._plugin.context import MAX_DOWNLOAD, NO_CACHE, NO_SCOPE, Budget, InternalContext, replace_internal
 from collect_node._plugin.data import Bookmark, Checkpoint, SinkContent
-from collect_node._plugin.notices import as_warning
+from collect_node._plugin.notices import NoticeText, as_warning
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import (
     CollectContext,
     CollectRequest,
@@ -44,7 +45,7 @@ from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
 from node.execution.host.job_info import BufferStatus, JobInfo, parse_run_instant, read_job_info, replaces_rows
-from node.execution.host.notices import JobNotices
+from node.execution.host.notices import JobNotices, TakesNotices
 from node.execution.host.outside_errors import shut_down_outside_plugin
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
@@ -165,7 +166,7 @@ class JobPlugins:
     - `is_run_reading`: Tells whether the run is still reading. It is set if another job runs this one, not a steward.
     - `build_bookmark`: Builds the bookmark for a checkpoint. It is set in the same case as `is_run_reading`.
     - `disposable_state`: Holds what user code keeps, so that it can be discarded together with the shard's results.
-    - `source_access`: For a small task, the `PluginAccess` of the source, which all tasks of its lease share.
+    - `source_access`: The `PluginAccess` of the source, if the tasks of a shape or the targets of a list share it.
 
     Args:
         job: The job.
@@ -218,16 +219,16 @@ class JobPlugins:
                 plugins.source_findings = self.source_findings
         return plugins
 
-    def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
-        """Let a small task reuse the credentials, field names and source access of the first job of its lease."""
+    def adopt_setup(self, first: "JobPlugins", source_access: PluginAccess) -> None:
+        """Reuse the credentials, field names and source access of the first task of a shape, or target of a list."""
         self.source_access = source_access
-        self._names = self.info.task_spec, lease._get_names(lease.info.task_spec)  # noqa: SLF001 -- its own class
+        self._names = self.info.task_spec, first._get_names(first.info.task_spec)  # noqa: SLF001 -- its own class
 
         # Not `first_secrets`: a pipeline that takes over must bind the mask key that it reads itself.
         used = self.credentials.used
-        used.secret_values.update(lease.credentials.secret_values)
-        used.first_connections.update(lease.credentials.used.first_connections)
-        used.command_passwords.update(lease.credentials.used.command_passwords)
+        used.secret_values.update(first.credentials.secret_values)
+        used.first_connections.update(first.credentials.used.first_connections)
+        used.command_passwords.update(first.credentials.used.command_passwords)
 
     def get_time_zones(self, index: int = 0) -> JobTimeZones:
         """Return the time zones of the table in a sink. The zones of the first sink also apply to the source."""
@@ -255,11 +256,12 @@ class JobPlugins:
     def binder(self) -> NameBinder:
         """The `NameBinder` that matches the task's field names with the source. Derived `JobPlugins` share it."""
         if self._binder is None:
-            accept = self.info.suggest_rerun("accept-new")
-            self._binder = NameBinder(
-                self.info.job, self.info.task_spec, self._get_names(self.info.task_spec), self.notices.report, accept
-            )
+            self._binder = self.create_binder(self.notices.report)
         return self._binder
+
+    def create_binder(self, report: Callable[[NoticeText], None]) -> NameBinder:
+        spec = self.info.task_spec
+        return NameBinder(self.info.job, spec, self._get_names(spec), report, self.info.suggest_rerun("accept-new"))
 
     def _get_names(self, spec: TaskSpec) -> TaskNames:
         if self._names is None or self._names[0] is not spec:
@@ -329,7 +331,7 @@ class JobPlugins:
         return await plugins.create_source()
 
     async def build_source_access(self) -> PluginAccess:
-        """Build the source's `PluginAccess` once for all small tasks of a lease. Each still checks its own options."""
+        """Build the source's `PluginAccess` once for the tasks of a shape, or for the targets of a list."""
         await self.credentials.prefetch_password(self.info.spec.source)
         return self._build_access(self.info.spec.source)
 
@@ -354,18 +356,31 @@ class JobPlugins:
         if limits.concurrency or CONCURRENCY_HINT in self.info.job.hints:
             context = self._add_concurrency(context)
 
-        ask = self._host.ask
-        if limits.rate_key and ask is not None:
-            key = qualify_rate_key(self.info.job.tenant, limits.rate_key)
-            client = ensure_key_client(self._host.key_clients, ask, key)
-            never_ends = self.info.spec.source.get("idle_timeout") == "never"
-            priority = BACKGROUND_PRIORITY if never_ends else self.info.spec.priority
-            shared = SharedRate(client, self.budget, rate=limits.rate, priority=priority)
+        if limits.rate_key and self._host.ask is not None:
             # The key protects the server. A wait for a connection would count as the latency of the server.
             get_session: Callable[..., Any] | None = context.http
             http = functools.partial(get_session, per_host=0) if get_session else None
-            context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
+            context = self.limit_rate(msgspec.structs.replace(context, http=http), self.budget)
         return plugin_class, context
+
+    def limit_rate(self, context: PluginContext, budget: Budget) -> PluginContext:
+        """Return the context of a source that is limited by this budget of its own, and by the task's rate key."""
+        spec = self.info.spec
+        ask = self._host.ask
+        if not spec.limits.rate_key or ask is None:
+            return msgspec.structs.replace(context, budget=budget)
+
+        key = qualify_rate_key(self.info.job.tenant, spec.limits.rate_key)
+        client = ensure_key_client(self._host.key_clients, ask, key)
+        priority = BACKGROUND_PRIORITY if spec.source.get("idle_timeout") == "never" else spec.priority
+        shared = SharedRate(client, budget, rate=spec.limits.rate, priority=priority)
+        return msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit)
+
+    def resolve_source_options(self, table: Mapping[str, Any]) -> tuple[Any, dict[str, Sequence[str] | None]]:
+        """Decode the source of another task of this shape; see `JobCredentials.resolve_options`."""
+        assert self.source_access is not None
+        connection = self.source_access.connection
+        return self.credentials.resolve_options(self.info.source_class, table, _RESERVED_KEYS, connection)
 
     def read_mask_key(self) -> str:
         """Return the secrets of the task's masks as one key; "" if they have none."""
@@ -375,17 +390,15 @@ class JobPlugins:
     def _add_http_settings(self, context: PluginContext) -> PluginContext:
         """Tell a source what it needs to know of the task to send requests and to understand the responses."""
         info = self.info
-        load_ms = info.job.load_ms
         if not info.counts_requests:
             context = msgspec.structs.replace(context, budget=_UNLIMITED)
         return replace_internal(
             context,
             task_key=self._get_names(info.spec).source_key,
             expects_one_record=info.spec.expect.records == 1,
-            sibling_group=info.sibling_group,
             page_end=info.job.hints.get(PAGE_END_HINT, ""),
             discards_records=info.discards_records,
-            load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
+            **info.describe_run(),
         )
 
     def _add_concurrency(self, context: PluginContext) -> PluginContext:
@@ -728,12 +741,14 @@ class JobPlugins:
             sessions = self._host.ensure_proxy_sessions(context.network, proxy)
             context = msgspec.structs.replace(context, http=sessions.get_session)
 
-        context = msgspec.structs.replace(self.adopt_context(context, table["plugin"]), options=options, budget=budget)
-        return replace_internal(
-            context,
+        return adopt_context(
+            msgspec.structs.replace(context, options=options, budget=budget),
+            table["plugin"],
+            self.notices,
+            self.info.suggest_rerun(stream=self.info.stream_name),
             secrets=secrets,
             replace_secret=functools.partial(self.credentials.replace_secret, table, task=self.notices.key.task),
-            open_rotation=functools.partial(self._open_rotation, secrets),
+            open_rotation=functools.partial(self.open_rotation, secrets),
         )
 
     def _build_access(self, table: Mapping[str, Any]) -> PluginAccess:
@@ -785,6 +800,7 @@ class JobPlugins:
             infers_times=TRAITS[self.info.source].is_api,
             is_run_reading=is_run_reading,
             time_zones=self.get_time_zones(),
+            notice_rules=self.notices.rules,
         )
         context = PluginContext(
             options=None,
@@ -798,6 +814,7 @@ class JobPlugins:
             isolated=isolated,
             settings=settings,
             resources=resources,
+            locks=None if ask is None else TaskLocks(ask, job.tenant, self.notices.describe_holder),
             cache=cache,
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
             shared=None if self.info.job.key.shard == CONNECTION_TEST else host.shared,
@@ -806,37 +823,41 @@ class JobPlugins:
         )
         return PluginAccess(context, connection)
 
-    def adopt_context(self, context: PluginContext, plugin: str) -> PluginContext:
-        """Return a context in which all that the plugin logs, reports or locks belongs to this job."""
-        notices = self.notices
-        ask = self._host.ask
-        internal = msgspec.structs.replace(
-            context.internal,
-            notice_rules=notices.rules,
-            note=notices.add_plugin_note,
-            report_schema_change=notices.report_schema_change,
-            report_columns=notices.report_columns,
-            report_times=notices.report_times,
-            report_writes=notices.report_writes,
-        )
-        return msgspec.structs.replace(
-            context,
-            internal=internal,
-            log=functools.partial(notices.log_masked_event, plugin),
-            alert=notices.raise_alert,
-            warn=notices.warn,
-            count_changed_values=notices.count_changed_values,
-            refresh=self.info.suggest_rerun(stream=self.info.stream_name),
-            locks=None if ask is None else TaskLocks(ask, self.info.job.tenant, notices.describe_holder),
-        )
-
-    def _open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:
+    def open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:
         def protect(successor: str) -> None:
             self.credentials.secret_values.add(successor)
             secrets.setdefault(successor, secrets.get(stated))  # it is bound to the same hosts
 
         tenant = self.info.job.tenant
         return JobRotation(stated, issuer, host=self.process_host, notices=self.notices, tenant=tenant, protect=protect)
+
+
+def adopt_context(
+    context: PluginContext, plugin: str, notices: TakesNotices, refresh: Rerun, **internal: Any
+) -> PluginContext:
+    """Return a context in which all that a plugin logs, reports or locks belongs to one task.
+
+    `internal`: further fields of its `InternalContext`.
+    """
+    locks = context.locks
+    return msgspec.structs.replace(
+        context,
+        internal=msgspec.structs.replace(
+            context.internal,
+            note=notices.add_plugin_note,
+            report_schema_change=notices.report_schema_change,
+            report_columns=notices.report_columns,
+            report_times=notices.report_times,
+            report_writes=notices.report_writes,
+            **internal,
+        ),
+        log=functools.partial(notices.log_masked_event, plugin),
+        alert=notices.raise_alert,
+        warn=notices.warn,
+        count_changed_values=notices.count_changed_values,
+        refresh=refresh,
+        locks=TaskLocks(locks.ask, locks.tenant, notices.describe_holder) if type(locks) is TaskLocks else None,
+    )
 
 
 def _complete_since(info: JobInfo, since: Since) -> Since:

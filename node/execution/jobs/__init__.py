@@ -33,7 +33,9 @@
     stream_starts      the generation and the cursor with which a stream begins
     batch_keys         learns a stream's key from an outside source that declares it only in its batches
     shard_size         how much data makes another shard worth its cost
-    small_tasks        lets the small tasks of a task batch read alone, and write together
+    small_tasks        lets small tasks read alone, and write together
+    open_shapes        what the small tasks of one shape share in a worker
+    source_templates   the options of each small task's source, checked by their difference
     commit_queue       gathers the commits of small runs with equal sinks
     small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from node.core.protocol.jobs import JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import AlikeSuccesses, JobCounts, JobKey, JobReport
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
@@ -26,11 +26,11 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """
 
     number: int
-    done: list[tuple[JobCounts, list[JobKey]]] = []
+    done: list[AlikeSuccesses] = []
     left: dict[JobKey, JobReport] = {}
 
     def remove_from_jobs(self, jobs: set[JobKey]) -> None:
-        jobs.difference_update(self.left, *[keys for _, keys in self.done])
+        jobs.difference_update(self.left, *[alike.keys for alike in self.done])
 
 
 class BundleSuccesses:
@@ -38,19 +38,23 @@ class BundleSuccesses:
 
     def __init__(self, emit: Callable[[BundleProgress], None]) -> None:
         self._emit = emit
-        self._reports: dict[int, dict[bytes, list[JobReport]]] = {}
-        """Bundle number -> encoded counts -> the reports with these counts."""
+        self._successes: dict[int, dict[bytes, AlikeSuccesses]] = {}
+        """Bundle number -> encoded counts -> the jobs with these counts."""
 
-    def add_report(self, number: int, report: JobReport) -> None:
-        """Add the last report of a job. Raises the errors of `UNENCODABLE`."""
-        counts = msgspec.msgpack.encode(report.counts)
-        if not self._reports:
+    def add_success(self, number: int, key: JobKey, counts: JobCounts) -> None:
+        """Add a job that has succeeded. Raises the errors of `UNENCODABLE`."""
+        common = msgspec.structs.replace(counts, bytes=0)  # responses rarely have the same size
+        encoded = msgspec.msgpack.encode(common)
+        if not self._successes:
             asyncio.get_running_loop().call_soon(self._emit_successes)
-        self._reports.setdefault(number, {}).setdefault(counts, []).append(report)
+        by_counts = self._successes.setdefault(number, {})
+        if encoded not in by_counts:
+            by_counts[encoded] = AlikeSuccesses(common, [], [])
+        by_counts[encoded].keys.append(key)
+        by_counts[encoded].sizes.append(counts.bytes)
 
     def _emit_successes(self) -> None:
-        bundles = self._reports
-        self._reports = {}
+        bundles = self._successes
+        self._successes = {}
         for number, by_counts in bundles.items():
-            done = [(reports[0].counts, [report.key for report in reports]) for reports in by_counts.values()]
-            self._emit(BundleProgress(number, done))
+            self._emit(BundleProgress(number, list(by_counts.values())))

@@ -1,11 +1,9 @@
 """Gathers the commits of small runs that have equal sinks, and stores each group with one `commit_many`."""
 
 import asyncio
-import contextlib
 import time
-from collections import Counter
-from collections.abc import Collection, Hashable, Iterator, Sequence
-from typing import Any
+from collections.abc import Collection, Sequence
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -44,80 +42,59 @@ async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[R
 async def queue_commit(info: JobInfo, commit: RunCommit) -> bool:
     """Commit together with the other tasks of this process that have an equal sink. Returns False if it is declined."""
     sink_class = info.registry.get_sink(str(info.spec.sink[0]["plugin"]))
-    return await GroupSink(sink_class, commit.plugin).store_run(commit)
+    return await ensure_commit_queue(sink_class, commit.plugin).store_run(commit)
 
 
-class GroupSink:
-    """A handle on the commit queue that all sinks of this process with the same class and options share.
+def ensure_commit_queue(sink_class: type[Sink], context: PluginContext) -> "CommitQueue":
+    """Return the queue that all sinks of this process with the same class and options share.
 
     The options include the secrets, so a changed password or connection leads to another queue.
     """
-
-    def __init__(self, sink_class: type[Sink], context: PluginContext) -> None:
-        self.context = context
-        self.sink_class = sink_class
-        self._shared: dict[Hashable, Any] = {} if context.shared is None else context.shared
-        options = msgspec.json.encode(context.options)
-        self._key: tuple[Any, ...] = (sink_class, context.network, context.roots, context.scope.column, options)
-        self._readers: Counter[Hashable] = self._shared.setdefault(GroupSink, Counter())
-
-    @property
-    def readers(self) -> int:
-        """The number of tasks that are still reading their source, and will then add a commit to this queue."""
-        return self._readers[self._key]
-
-    @contextlib.contextmanager
-    def announce_commit(self) -> Iterator[None]:
-        """Count the caller among the `readers` until the block ends."""
-        self._readers[self._key] += 1
-        try:
-            yield
-        finally:
-            self._readers[self._key] -= 1
-            if not self._readers[self._key]:
-                del self._readers[self._key]
-
-    def store_run(self, commit: RunCommit) -> "asyncio.Future[bool]":
-        """Add a commit to the next group. The result is False if the sink declines it."""
-        if self._key not in self._shared:
-            self._shared[self._key] = _CommitQueue(self)
-        stored = asyncio.Future[bool]()
-        self._shared[self._key].add_commit(commit, stored)
-        return stored
-
-    def forget_queue(self) -> None:
-        del self._shared[self._key]
+    shared = {} if context.shared is None else context.shared
+    queues: WeakValueDictionary[object, CommitQueue] = shared.setdefault(CommitQueue, WeakValueDictionary())
+    key = sink_class, context.network, context.roots, context.scope.column, msgspec.json.encode(context.options)
+    return queues.get(key) or queues.setdefault(key, CommitQueue(sink_class))
 
 
-class _CommitQueue:
-    """The commits that wait for one destination. It exists for as long as there are any.
+class CommitQueue:
+    """The commits that wait for one destination.
 
     Those that arrive during a transaction, or while the process is busy, form the next group. So a single task waits
     for nothing, the groups grow with the load, and a locked table delays only its own tasks.
+
+    Attributes:
+        readers: The number of tasks in batches that are still reading their source, and will then add a commit.
+
     """
 
-    def __init__(self, destination: GroupSink) -> None:
-        self._destination = destination
+    def __init__(self, sink_class: type[Sink]) -> None:
+        self.readers = 0
+        self._sink_class = sink_class
         self._waiting: dict[RunCommit, asyncio.Future[bool]] = {}
-        sink = destination.sink_class()
-        self._interval = require_capability(sink, CommitsGroups).commit_interval
+        self._records = 0
         self._next_commit_at = 0.0
-        self._task = asyncio.create_task(self._drain_queue(sink))
+        self._task: asyncio.Task[None] | None = None
 
-    def add_commit(self, commit: RunCommit, stored: "asyncio.Future[bool]") -> None:
-        self._waiting[commit] = stored
+    def store_run(self, commit: RunCommit) -> "asyncio.Future[bool]":
+        """Add a commit to the next group. The result is False if the sink declines it."""
+        stored = self._waiting[commit] = asyncio.Future()
+        self._records += commit.run.records
+        self._task = self._task or asyncio.create_task(self._drain_queue())
+        return stored
 
-    async def _drain_queue(self, sink: Sink) -> None:
+    async def _drain_queue(self) -> None:
+        sink = self._sink_class()
+        self._next_commit_at = 0.0
         try:
             await sink.initialize(next(iter(self._waiting)).plugin)
             while group := await self._form_group():
-                self._next_commit_at = time.monotonic() + self._interval
+                self._next_commit_at = time.monotonic() + require_capability(sink, CommitsGroups).commit_interval
                 stored = await commit_group(sink, group)
                 if len(group) == len(self._waiting):  # a job that has ended must not leave a file open
                     await sink.shutdown()
                 self._answer_commits(group, stored)
         finally:
-            self._destination.forget_queue()
+            self._task = None
             self._answer_commits(list(self._waiting), ())
             await sink.shutdown()
 
@@ -126,7 +103,7 @@ class _CommitQueue:
         deadline = time.monotonic() + MAX_SMALL_TASK_WAIT
         while not self._is_full():
             now = time.monotonic()
-            readers = self._destination.readers
+            readers = self.readers
             # Tasks that have all ended may take every place of the node, so a wait would bring no others.
             is_complete = len(self._waiting) >= MIN_EARLY_GROUP and not readers
             is_too_soon = now < self._next_commit_at and not is_complete
@@ -136,8 +113,7 @@ class _CommitQueue:
             await asyncio.sleep(SMALL_TASK_POLL_INTERVAL)
 
     def _is_full(self) -> bool:
-        records = sum(commit.run.records for commit in self._waiting)
-        return len(self._waiting) >= MAX_GROUP_TASKS or records >= MAX_GROUP_RECORDS
+        return len(self._waiting) >= MAX_GROUP_TASKS or self._records >= MAX_GROUP_RECORDS
 
     async def _linger_while_busy(self) -> None:
         """Wait up to `MAX_LINGER` while other jobs keep the event loop busy, so that their commits join this group.
@@ -164,5 +140,6 @@ class _CommitQueue:
     def _answer_commits(self, group: Sequence[RunCommit], stored: Collection[RunCommit]) -> None:
         for commit in group:
             result = self._waiting.pop(commit)
+            self._records -= commit.run.records
             if not result.cancelled():
                 result.set_result(commit in stored)

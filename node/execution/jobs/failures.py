@@ -139,6 +139,12 @@ class JobFailure(msgspec.Struct, frozen=True):
     expected: bool = True
 
 
+def build_unencodable_report(plugins: JobPlugins, error: Exception) -> FailedReport:
+    """Return the report that takes the place of one that cannot be encoded."""
+    fault = Permanent(f"faulty plugin: its result cannot be reported ({format_plugin_error(error)})", code="plugin")
+    return build_refusal_report(plugins.info.job, fault, tuple(plugins.credentials.secret_values))
+
+
 def find_blamed_plugin(step: JobStep) -> tuple[str, str]:
     """Return `(side, plugin name)` for the `Fault` of an error in this step. The side is "source" or "sink".
 

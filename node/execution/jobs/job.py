@@ -16,16 +16,22 @@ from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.notices import current_notices
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
-from node.execution.jobs.failures import build_failure_report, build_refusal_report, find_blamed_plugin
-from node.execution.jobs.small_tasks import LeaseContext
+from node.execution.jobs.failures import build_failure_report, build_unencodable_report, find_blamed_plugin
 from node.execution.pipeline.owner_names import insert_owner_name
-from plugins.catalog.registry import format_plugin_error
 
 COMMIT_GRACE_SECONDS = 10.0
 """Seconds that a job past its time limit gets to commit before it is cancelled."""
 
 JobHandler = Callable[["JobRun"], Awaitable[JobReport]]
 """Does the work of a job, and returns its last report. It may raise any exception, which then fails the job."""
+
+
+def enforce_deadline(control: JobControl, deadline: float, now: float) -> None:
+    """After its deadline, ask a job to commit and fail. Cancel it if that takes too long."""
+    if now > deadline and control.stop_reason is None:
+        control.request_stop(StopReason.TIMEOUT)
+    elif now > deadline + COMMIT_GRACE_SECONDS:
+        control.force_cancel()
 
 
 class RunningShard(Protocol):
@@ -58,7 +64,8 @@ class JobRun:
         plugins: Creates the plugins of the job. A handler may replace it after it has narrowed the job.
         control: Stops the job early.
         emit: Receives any number of progress reports, and then exactly one that is done, planned, failed or stopped.
-        lease: The setup that the job shares with the other jobs of its bundle, if it is in one.
+        started_at: The monotonic time at which it began. A job that takes the place of a small task gets its time, and
+            its `control`.
         deadline: The monotonic time at which the job must commit and fail, or None if it has no time limit.
         step: What the job is doing. The handler keeps it up to date, so that an error can name its plugin.
         shard: The part of the job that moves rows, if its handler has one.
@@ -70,21 +77,22 @@ class JobRun:
         plugins: JobPlugins,
         host: PluginHost,
         emit: Callable[[JobReport], None],
-        lease: LeaseContext | None = None,
+        *,
+        control: JobControl | None = None,
+        started_at: float | None = None,
     ) -> None:
         self.plugins = plugins
-        self.control = JobControl()
+        self.control = control or JobControl()
         self.emit = emit
-        self.lease = lease
         self.step = NO_STEP
         self.shard: RunningShard | None = None
         self._host = host
-        self._started = host.monotonic()
+        self.started_at = host.monotonic() if started_at is None else started_at
 
         # A sink for another node lasts as long as the job that it serves, and each target has a time limit of its own.
         spec = plugins.info.spec
         timeout = None if self.job.key.kind == JobKind.SERVE or spec.targets else spec.limits.timeout
-        self.deadline = None if timeout is None else self._started + timeout
+        self.deadline = None if timeout is None else self.started_at + timeout
 
     @property
     def job(self) -> Job:
@@ -118,22 +126,17 @@ class JobRun:
         # Objects that refer to each other would wait for the garbage collector, which a worker runs rarely.
         self.shard = None
         self.plugins.drop_time_zones()
-        report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self._started)
+        report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self.started_at)
 
         try:
             self.emit(report)
         except UNENCODABLE as error:  # without a last report the run would never end
-            reason = format_plugin_error(error)
-            fault = Permanent(f"faulty plugin: its result cannot be reported ({reason})", code="plugin")
-            self.emit(build_refusal_report(self.job, fault, tuple(self.plugins.credentials.secret_values)))
+            self.emit(build_unencodable_report(self.plugins, error))
 
     def on_tick(self, now: float) -> None:
         """Enforce the time limit and report progress. Call it a few times a second, with the monotonic time."""
         if self.deadline is not None and now > self.deadline:
-            if self.control.stop_reason is None:
-                self.control.request_stop(StopReason.TIMEOUT)
-            elif now > self.deadline + COMMIT_GRACE_SECONDS:
-                self.control.force_cancel()
+            enforce_deadline(self.control, self.deadline, now)
         elif self.shard is not None:
             self.shard.on_tick(now)
 

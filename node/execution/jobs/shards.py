@@ -3,6 +3,7 @@
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,7 +34,6 @@ from node.execution.jobs.merged_tables import report_overwritten_rows
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.planning import agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
-from node.execution.jobs.small_tasks import LeaseContext, SmallTask
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.pipeline import Pipeline
@@ -46,12 +46,20 @@ from node.execution.pipeline.sink_check import (
     store_fingerprint,
     verify_sink,
 )
+from node.execution.pipeline.source import ReadAheadSource
 from node.execution.stages.assembly import build_pipeline
 from node.spec.streams import needs_source_key
 from plugins.catalog.capabilities import BuffersRecords, HasReferences, require_capability
-from plugins.http.buffering import BodyRoom
 
 _REPLICATION_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again"
+
+
+class _EndedSmallTask(NamedTuple):
+    """What a job takes over from the small task that it was."""
+
+    source: ReadAheadSource
+    progress: ShardProgress
+    was_declined: bool
 
 
 async def run_shard(run: JobRun) -> JobReport:
@@ -67,7 +75,7 @@ class ShardRun:
 
     def __init__(self, run: JobRun) -> None:
         self._run = run
-        self._small_task: SmallTask | None = None
+        self._small_task: _EndedSmallTask | None = None
         self._pipeline: Pipeline | None = None
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
@@ -88,10 +96,6 @@ class ShardRun:
 
     async def run(self) -> JobReport:
         """Do the work of the job's kind, and return its last report."""
-        self._small_task = await self._create_small_task()
-        if self._small_task is not None:
-            return await self._run_small_task(self._small_task)
-
         if self.job.stream is None:
             await self._adopt_source_key()
         if self.job.key.kind != JobKind.PUBLISH:
@@ -117,20 +121,27 @@ class ShardRun:
             await self.plugins.shut_down(source, self.plugins.info.source_step)
         self._run.step = NO_STEP
 
-    async def _create_small_task(self) -> SmallTask | None:
-        if self.job.key.kind != JobKind.SOLO or self.job.batch is None:
-            return None
-        lease = self._run.lease or LeaseContext(self.job, self.plugins.process_host)
-        setup = await lease.admit_small_task(self.plugins)
-        return None if setup is None else SmallTask(self.plugins, setup, self._run.control, self._run.emit)
+    async def continue_small_task(
+        self, source: ReadAheadSource, failure: BaseException | None, *, was_declined: bool
+    ) -> JobReport:
+        """Go on with what a small task has read, and return the last report.
 
-    async def _run_small_task(self, small_task: SmallTask) -> JobReport:
-        with BodyRoom():
-            self._run.step = small_task.source.step
-            if await small_task.run():
-                return self._run.describe_success()
-            self._run.step = NO_STEP
-            return await self.copy_rows(publish=True)
+        Args:
+            source: Its open source, with its row batches.
+            failure: The error or the cancellation that has ended it, if any.
+            was_declined: Whether the sink has already declined its commit.
+
+        """
+        host = self.plugins.process_host
+        progress = ShardProgress(self.plugins, host.cadence, self._run.emit)
+        progress.on_sinks_opened(Checkpoint(committed_records=0))
+        progress.add_stage_time("source", host.monotonic() - self._run.started_at)
+        self._small_task = _EndedSmallTask(source, progress, was_declined)
+
+        if failure is not None and not source.postpone_error(failure):
+            self._run.step = source.step
+            raise failure
+        return await self.copy_rows(publish=True)
 
     async def copy_rows(self, *, publish: bool) -> JobReport:
         """Move the rows of the shard through a pipeline. With `publish`, it is the only shard, and is published too."""

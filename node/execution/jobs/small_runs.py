@@ -5,7 +5,7 @@ there are too many, if a commit is due, or if the sink declines, the sink is che
 rows as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
 this one starts over as after any `PositionMoved`.
 
-The small tasks of a task batch mostly need no pipeline at all; see `small_tasks`.
+Small tasks mostly need no pipeline at all; see `small_tasks`.
 
 A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
 decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.
@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data import types
-from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.data import Bookmark, list_batch_fields
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -290,8 +290,11 @@ async def finish_steps(plugins: JobPlugins, sink: Sink, run: RunSummary) -> None
 
 
 def is_small_run(batches: Sequence[Batch]) -> bool:
-    records = sum(len(batch.records) for batch in batches)
-    return records <= MAX_RECORDS and len(batches) <= MAX_BATCHES and sum(batch.bytes for batch in batches) <= MAX_BYTES
+    records = size = 0
+    for batch in batches:
+        records += len(batch.records)
+        size += batch.bytes
+    return records <= MAX_RECORDS and len(batches) <= MAX_BATCHES and size <= MAX_BYTES
 
 
 class HistoryCheck:
@@ -309,10 +312,15 @@ class HistoryCheck:
 
 
 def build_run_commit(
-    plugins: JobPlugins, batches: Sequence[Batch], end: Checkpoint, *, sink: PluginContext, check: HistoryCheck
+    info: JobInfo,
+    batches: Sequence[Batch],
+    end: Checkpoint,
+    *,
+    sink: PluginContext,
+    check: HistoryCheck,
+    bookmark: Bookmark | None = None,
 ) -> RunCommit:
     """Build the commit of a whole run for the job's only sink, whose context is `sink`. `end` has the record count."""
-    info = plugins.info
     cipher = info.checkpoints
     shard = info.build_sink_context(0)
     return RunCommit(
@@ -320,7 +328,7 @@ def build_run_commit(
         shard=shard,
         batches=list(map(cipher.encrypt_batch, batches)),
         to=cipher.encrypt_checkpoint(Checkpoint(end.position, max_cursor=end.max_cursor)),
-        run=info.build_summary(0, (shard.shard,), end.committed_records or 0, build_bookmark(plugins, end)),
+        run=info.build_summary(0, (shard.shard,), end.committed_records or 0, bookmark),
         is_full=info.job.mode == "full",
         needs_fingerprint=check.needs_fingerprint,
         accepts_history=check.accepts_history,
@@ -417,7 +425,14 @@ class DeferredSinks(ShardSinks):
         self._remember_empty_fields()
         batches = [batch for batch, _ in self._held or ()]
         end = Checkpoint(to.position, records, to.max_cursor)
-        commit = build_run_commit(plugins, batches, end, sink=sink.plugin.context, check=HistoryCheck(plugins))
+        commit = build_run_commit(
+            plugins.info,
+            batches,
+            end,
+            sink=sink.plugin.context,
+            check=HistoryCheck(plugins),
+            bookmark=build_bookmark(plugins, end),
+        )
         return await self._offer(commit)
 
     def _remember_empty_fields(self) -> None:

@@ -1,18 +1,20 @@
-"""Runs the small tasks of a task batch: each reads its source alone, and all are written together.
+"""Runs small tasks: each reads its source alone, and all are written together.
 
     task: source ─┐
     task: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
     task: source ─┘
 
-A small task has its own source, limits, log and errors. Its rows wait in memory until the source has ended, however
-long that takes. All else is worked out once for a lease, because its jobs differ only in plain options of their source.
+A small task has its own source, limits, log and errors. All else is worked out once for its shape; see `open_shapes`.
+In a task batch, its rows wait in memory until the source has ended, however long that takes. It gets `JobPlugins` only
+when it has something to tell, such as a warning.
 
-`SmallTask` handles only the usual case, in which all rows are stored as they are. In any other, it hands its open
-source and its rows to the pipeline of its job, which fetches nothing again. So dead letters, conflicts with the sink
-and the errors of transforms have one implementation, and a task ends as it would alone. The pipeline takes over if
+`SmallTask` handles only the usual case, in which all rows are stored as they are. In any other it becomes a job, whose
+pipeline takes over its open source and its rows, and fetches nothing again. So failures, dead letters, conflicts with
+the sink and the errors of transforms have one implementation, and a task ends as it would alone. That happens if
 
 - the run outgrows `is_small_run`, or its source asks for a commit;
-- the source fails, or the job must stop, after the first row batch;
+- the task is in no batch, and more rows follow its first ones;
+- the source fails, or the task must stop;
 - a row is rejected, or the run may not be published;
 - a transform runs the user's code, whose calls cannot be repeated or traced. That pipeline still shares its commit;
 - the sink declines the commit.
@@ -23,263 +25,355 @@ row batch, because its fields and types could give a task another result than it
 Invariant: a small task that is not published has written nothing.
 """
 
-import asyncio
-from collections.abc import Callable, Hashable
+import functools
+import threading
+from collections.abc import Sequence
+from typing import Any, Protocol
 
-from msgspec.msgpack import encode
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Checkpoint, CollectContext, CollectError, Sink, SinkHistory
-from node.core.protocol.jobs import Job, JobCounts, JobKind, JobReport
+from collect_node._plugin.context import Rotation, WriteReport
+from collect_node.plugin import Batch, Checkpoint, CollectError, PluginContext, Source
+from node.core.protocol.jobs import DoneReport, JobCounts, JobKey, JobReport, explain_unusable_run
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.credentials import UsedCredentials
 from node.execution.host.loop import JobControl, StopReason
-from node.execution.host.plugin_host import PluginHost
-from node.execution.host.plugins import JobPlugins, PluginAccess
-from node.execution.jobs.commit_queue import GroupSink
-from node.execution.jobs.small_runs import HistoryCheck, build_run_commit, is_small_run, may_read_before_sink
-from node.execution.pipeline.progress import ShardProgress
-from node.execution.pipeline.shared_transforms import SharedTransforms, can_share_transforms
-from node.execution.pipeline.source import ReadAheadSource
-from node.execution.pipeline.transforms import needs_transforms
-from node.execution.stages.assembly import has_only_small_task_stages
-from node.execution.stages.choices import report_choices
-from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
-from node.spec.effective import can_queue_in_bulk
-from node.spec.shape_keys import derive_shapes
-from node.spec.streams import needs_source_key
-from plugins.catalog.capabilities import HasTimeZone, RunCommit
-from sharding.ids import parse_task_id
-from state.facts import FIRST_RUN
+from node.execution.host.notices import current_notices
+from node.execution.host.plugin_context import RateLimiter
+from node.execution.host.plugins import JobPlugins, adopt_context
+from node.execution.jobs.job import JobRun
+from node.execution.jobs.open_shapes import ColumnReport, ShapeLease
+from node.execution.jobs.shards import ShardRun, run_shard
+from node.execution.jobs.small_runs import is_small_run
+from node.execution.jobs.source_templates import SourceOptions
+from node.execution.pipeline.progress import add_drops
+from node.execution.pipeline.sinks import is_same_position
+from node.execution.pipeline.source import ReadAheadSource, Reading
+from node.execution.pipeline.transforms import check_batch_type
+from node.execution.stages.error_documents import reject_error_document
+from plugins.catalog.capabilities import RunCommit
+from plugins.http.buffering import BodyRoom
+from state.facts import merge_fields
+
+_plugins_lock = threading.Lock()
+"""The thread of a function may be the first to need the plugins of its task."""
 
 
-def _may_be_small_task(plugins: JobPlugins) -> bool:
-    """Check that a job is the only run of its task, and needs to know nothing of its sink before it reads."""
-    info = plugins.info
-    job = info.job
-    is_only_run = job.mode == "full" and job.sink_run == FIRST_RUN and not (job.target or info.spec.is_recurring)
-    compares_with_sink = job.run_policy.keeps_state_in_sink or info.source_class.compares_runs
-    if compares_with_sink or not is_only_run:
-        return False
-    # The key and the time zone of the table would then depend on the source, which differs among the tasks.
-    if needs_source_key(info.spec, info.registry) or issubclass(info.source_class, HasTimeZone):
-        return False
-    return may_read_before_sink(info) and has_only_small_task_stages(plugins)
+class SmallTaskOwner(Protocol):
+    """What a small task needs from its worker. It ends with exactly one of these calls."""
 
+    def report_success(self, task: "SmallTask", counts: JobCounts) -> None:
+        """Take the end of a task that is published."""
 
-class _SharedHistoryCheck(HistoryCheck):
-    """A `HistoryCheck` that caches its answers for all tasks of a lease, which have the same past."""
-
-    _last_history: tuple[SinkHistory, bool] | None = None
-    _is_accepted = False
-    _identity = ""
-
-    def accepts_history(self, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- the parent's
-        if (history, has_lost_rows) != self._last_history:
-            if history.identity or history.run:  # one task has written before; its own job must check that
-                return False
-            self._is_accepted = super().accepts_history(history, has_lost_rows)
-            self._last_history = history, has_lost_rows
-            self._identity = ""
-        return self._is_accepted
-
-    def build_identity(self, fingerprint: str) -> str:
-        self._identity = self._identity or super().build_identity(fingerprint)
-        return self._identity
-
-
-class LeaseSetup:
-    """The source connection, the transforms and the sink that the tasks of one lease share.
-
-    Attributes:
-        plugins: The plugins of the lease's first job. They have read the connections and secrets that all tasks use.
-        transforms: The shared transforms. None if they cannot be shared, or if the tasks need no transforms and bind no
-            names.
-        can_write_together: False if each task needs transforms of its own.
-        sink: Takes the commits of the tasks.
-
-    """
-
-    def __init__(self, plugins: JobPlugins, source_access: PluginAccess, sink: Sink) -> None:
-        info = plugins.info
-        self.plugins = plugins
-        self.source_access = source_access
-        self._collect_context = plugins.build_collect_context(info.source_class, None)
-        self.rejects_error_documents = may_replace_by_document(info)
-
-        self.can_write_together = can_share_transforms(info)
-        self.transforms = SharedTransforms(plugins) if needs_transforms(plugins) and self.can_write_together else None
-        self.sink = GroupSink(type(sink), sink.context)
-        self.history_check = _SharedHistoryCheck(plugins)
-
-    def build_collect_context(self, task: str) -> CollectContext:
-        context = self._collect_context
-        return replace(context, request=replace(context.request, task=task))
-
-
-class LeaseContext:
-    """What the jobs of a bundle have in common. A job that was leased by itself is a bundle of one."""
-
-    def __init__(self, first: Job, host: PluginHost) -> None:
-        self._first = first
-        self._host = host
-        self._opening: asyncio.Task[LeaseSetup | None] | None = None
-
-    async def admit_small_task(self, small_task: JobPlugins) -> LeaseSetup | None:
-        """Let a job use the shared setup of the lease, and return that setup.
-
-        Returns None if the job needs a pipeline from the start. The pipeline also reports any error of the setup.
-        """
-        if self._opening is None:
-            self._opening = asyncio.create_task(self._open_setup())
-        setup = await asyncio.shield(self._opening)  # the other small tasks wait for it too
-
-        # This is the one option of a source that the identity in a sink depends on.
-        if setup is None or small_task.info.spec.source.get("filter") != setup.plugins.info.spec.source.get("filter"):
-            return None
-        small_task.join_lease(setup.plugins, setup.source_access)
-        return setup
-
-    async def _open_setup(self) -> LeaseSetup | None:
-        with suppress_shortcut_error(self._host.log):
-            plugins = JobPlugins(self._first, self._host)
-            if not _may_be_small_task(plugins):
-                return None
-
-            source_access = await plugins.build_source_access()
-            async with plugins.open_sink(0) as sink:  # invalid options must show before a source sends its request
-                setup = LeaseSetup(plugins, source_access, sink)
-            if setup.transforms is not None:
-                await setup.transforms.open()
-            return setup
-        return None
-
-
-class LateBundles:
-    """Joins jobs that were leased one by one, such as retries, if they could have been one `JobBundle`.
-
-    Use an instance only for jobs that start together. A context reads its connections once, and a later job must see
-    their changes.
-    """
-
-    def __init__(self) -> None:
-        self._leases: dict[Hashable, LeaseContext] = {}
-
-    def ensure_lease(self, plugins: JobPlugins) -> LeaseContext | None:
-        """Return the `LeaseContext` that the job shares with similar jobs, creating it if it is the first.
-
-        Returns None if the job is of a kind that is never part of a bundle.
-        """
-        info = plugins.info
-        job = info.job
-        task = parse_task_id(job.key.task)
-        if task is None or job.key.kind != JobKind.SOLO or job.batch is None or not can_queue_in_bulk(info.task_spec):
-            return None
-
-        other_fields = encode(replace(job, key=replace(job.key, task=""), spec=b""))
-        key = task.slot, task.submission, *derive_shapes([job.spec]), other_fields
-        if key not in self._leases:
-            self._leases[key] = LeaseContext(job, plugins.process_host)
-        return self._leases[key]
+    def start_job_run(self, task: "SmallTask") -> JobRun:
+        """Return the job that goes on in the place of the task. The caller runs it."""
 
 
 class SmallTask:
-    """One small task. If `run` does not publish it, a pipeline goes on with its `source`."""
+    """One small task, from its lease to its end, or until it has become a job.
 
-    def __init__(
-        self, plugins: JobPlugins, setup: LeaseSetup, control: JobControl, emit: Callable[[JobReport], None]
-    ) -> None:
-        self._plugins = plugins
-        self._setup = setup
-        self._control = control
-        self.source = ReadAheadSource(plugins)
-        self.progress = ShardProgress(plugins, plugins.process_host.cadence, emit)
-        self.was_declined = False
+    It also stands in for the `JobNotices` of its plugins. It keeps the reports that most tasks make, and passes the
+    others on to notices of its own.
+    """
 
-    async def run(self) -> bool:
-        """Read, transform and commit. Returns whether the run is published. Raises only the errors of its source."""
-        self.progress.on_sinks_opened(Checkpoint(committed_records=0))
-        with self._setup.sink.announce_commit():
-            context = self._setup.build_collect_context(self._plugins.info.job.key.task)
+    _own_plugins: JobPlugins | None = None
+    _budget: RateLimiter | None = None
+    _options: SourceOptions | None = None
+    _was_declined = False
+    _failure: BaseException | None = None
+    _columns: tuple[ColumnReport, ...] = ()
+    _times: tuple[str, ...] = ()
+    _read_at = _transformed_at = 0.0
+
+    def __init__(self, lease: ShapeLease, key: JobKey, spec: bytes, owner: SmallTaskOwner, started_at: float) -> None:
+        self.key = key
+        self.control = JobControl()
+        self.started_at = started_at
+        self.timeout = lease.info.spec.limits.timeout
+        self._lease = lease
+        self._shape = lease.shape
+        self._spec = spec
+        self._owner = owner
+        self._reading = Reading()
+        if rate := lease.job.rate:
+            self._budget = RateLimiter(rate, self._shape.plugins.process_host.monotonic)
+
+    @property
+    def has_plugins(self) -> bool:
+        return self._own_plugins is not None
+
+    @property
+    def plugins(self) -> JobPlugins:
+        """What a whole job has. It is built on first use."""
+        with _plugins_lock:
+            if self._own_plugins is None:
+                shape = self._shape
+                plugins = JobPlugins(
+                    replace(self._lease.job, key=self.key, spec=self._spec),
+                    shape.plugins.process_host,
+                    UsedCredentials(secret_values=shape.plugins.credentials.secret_values),  # a token may be renewed
+                )
+                if shape.is_usable:
+                    plugins.adopt_setup(shape.plugins, shape.source_access)
+                plugins.budget = self._budget or plugins.budget
+                self._own_plugins = plugins
+            return self._own_plugins
+
+    def set_rate(self, rate: float) -> None:
+        if self._budget is not None:
+            self._budget.set_rate(rate)
+
+    async def run(self) -> None:
+        """Read, transform and commit, or else go on as a job. It raises only what `JobRun.run` does."""
+        self.control.attach_task()
+        with BodyRoom():
             try:
-                await self.source.read_ahead(context, self._control, is_small_run)
-            finally:
-                self.progress.record_stage_time("source")
-            commit = await self._prepare_commit() if self.source.has_ended and self._setup.can_write_together else None
+                commit = await self._prepare_commit()
+                if commit is not None and await self._publish_run(*commit):
+                    return
+            except (KeyboardInterrupt, GeneratorExit):
+                raise
+            except BaseException as error:  # noqa: BLE001 -- its job raises it again
+                self._failure = error
+            await self._owner.start_job_run(self).run(self._go_on_as_job)
 
-        if commit is None or self._control.stop_reason is StopReason.STOP or not await self._store_run(commit):
+    # ---- reading
+
+    async def _prepare_commit(self) -> tuple[RunCommit, JobCounts] | None:
+        """Return the commit of the whole run with its counts, or None if the run needs a job."""
+        shape = self._shape
+        if not shape.is_usable:
+            await shape.opened.wait()
+        if not shape.is_usable or (source := await self._open_source()) is None:
+            return None
+
+        # A commit waits for the tasks of a batch that are still reading, but not for lone tasks.
+        is_in_batch = self._lease.job.batch is not None
+        reading = self._reading
+        queue = shape.commits
+        queue.readers += is_in_batch
+        try:
+            reading.context = self._lease.build_collect_context(self.key.task)
+            reading.stream = stream = source.collect(reading.context)
+            try:
+                while batch := await self.control.wait_interruptibly(stream.__anext__):
+                    check_batch_type(batch)
+                    reading.batches.append(batch)
+                    if not self._may_read_on(source, is_in_batch=is_in_batch):
+                        return None
+            except StopAsyncIteration:
+                reading.has_ended = True
+            return await self._build_commit() if reading.has_ended and shape.can_write_together else None
+        finally:
+            queue.readers -= is_in_batch
+
+    async def _open_source(self) -> Source | None:
+        """Create the source. Returns None if its options need a job from the start."""
+        shape = self._shape
+        if (options := shape.sources.read_options(self._spec)) is None:
+            return None
+        self._options = options
+        if not shape.shares_source_context:
+            current_notices.set(self.plugins.notices)
+            self._reading.plugin = await self.plugins.create_source()
+            return self._reading.plugin
+
+        plugins = shape.plugins
+        context = self._adopt_context(
+            replace(shape.source_context, options=options.options),
+            plugins.info.source,
+            secrets=options.secrets,
+            request_plans=options.request_plans,
+            replace_secret=functools.partial(plugins.credentials.replace_secret, options.table, task=self.key.task),
+            open_rotation=self._open_rotation,
+            **self._lease.source_settings,
+        )
+        if self._budget is not None:
+            context = plugins.limit_rate(context, self._budget)
+        source = plugins.info.source_class()
+        await source.initialize(context)
+        self._reading.plugin = source
+        return source
+
+    def _may_read_on(self, source: Any, *, is_in_batch: bool) -> bool:
+        """Check that the last row batch follows the one before, and that the run still needs no pipeline."""
+        *earlier, batch = self._reading.batches
+        if earlier:
+            position = earlier[-1].end
+            follows = is_same_position(batch.start, position) and not is_same_position(batch.end, position)
+        else:
+            follows = batch.start is None and batch.end is not None
+        is_whole = is_in_batch or source.is_at_end
+        return follows and is_whole and not source.needs_commit and is_small_run(self._reading.batches)
+
+    # ---- writing
+
+    async def _build_commit(self) -> tuple[RunCommit, JobCounts] | None:
+        shape = self._shape
+        batches = self._reading.batches
+        monotonic = shape.plugins.process_host.monotonic
+        self._read_at = monotonic()
+        counts = JobCounts()
+        for batch in batches:
+            is_first = not counts.read
+            counts.read += len(batch.records)
+            counts.bytes += batch.bytes
+            if batch.rejected or (shape.rejects_error_documents and self._is_error_document(batch, is_first=is_first)):
+                return None
+
+        results: Sequence[Batch] = batches
+        if shape.transforms is not None:
+            if (transformed := await shape.transforms.transform_run(batches)) is None:
+                return None
+            results, counts.names = transformed
+        for index, result in enumerate(results):
+            counts.written += len(result.records)
+            if batches[index].dropped or result.dropped:
+                self._count_drops(counts, batches[index], result)
+        counts.skipped = counts.read - counts.written
+        self._transformed_at = monotonic()
+
+        if not await self._may_publish(counts):
+            return None
+        assert self._options is not None
+        sink = self._adopt_context(shape.sink_context, shape.sink_name, task_batch=self._lease.task_batch)
+        end = Checkpoint(batches[-1].end if batches else None, counts.written)
+        stream = str(self._options.table.get("stream", ""))
+        return self._lease.build_commit(self.key.task, stream, results, end, sink), counts
+
+    def _is_error_document(self, batch: Batch, *, is_first: bool) -> bool:
+        return bool(batch.records) and reject_error_document(self._lease.info, batch, is_first=is_first) is not batch
+
+    def _count_drops(self, counts: JobCounts, read: Batch, result: Batch) -> None:
+        dropped = read.dropped if result is read else [*read.dropped, *result.dropped]
+        counts.drops = add_drops(counts.drops, self._shape.plugins.binder.hide_examples(dropped))
+
+    async def _may_publish(self, counts: JobCounts) -> bool:
+        if explain_unusable_run(counts.read, counts.written, counts.drops, min_records=self._lease.job.min_records):
             return False
-        await self._finish_run()
+        # Only a run that would replace rows by nothing asks the sink about its own task.
+        plugins = self.plugins if self._shape.replaces_rows and not counts.written else self._shape.plugins
+        try:
+            await check_finished_run(FinishedRun(plugins, JobCounts(written=counts.written)))
+        except CollectError:
+            return False
         return True
 
-    async def _prepare_commit(self) -> RunCommit | None:
-        """Return the commit of the whole run, or None if the run needs a pipeline."""
-        plugins = self._plugins
-        batches = []
-        for batch in self.source.batches:
-            if (result := await self._transform_batch(batch)) is None:
-                return None
-            batches.append(result)
-        self.progress.record_stage_time("transforms")
-
-        if (records := self.progress.count_publishable_records()) is None:
-            return None
-        try:
-            await check_finished_run(FinishedRun(plugins, JobCounts(written=records)))
-        except CollectError:
-            return None
-
-        sink = plugins.adopt_context(self._setup.sink.context, plugins.info.spec.sink[0]["plugin"])
-        end = Checkpoint(self.source.position, records)
-        return build_run_commit(plugins, batches, end, sink=sink, check=self._setup.history_check)
-
-    async def _transform_batch(self, batch: Batch) -> Batch | None:
-        """Count and transform a row batch. Returns None if it is an error document, or if any record is rejected."""
-        progress = self.progress
-        if batch.rejected or self._is_error_document(batch):
-            return None
-        progress.count_read_records(batch, self.source.step)
-
-        transforms = self._setup.transforms
-        result = batch if transforms is None else await transforms.transform_batch(self._plugins, batch)
-        if result is None:
-            return None
-        if transforms is not None:  # otherwise the source has dropped them, and they are counted already
-            progress.count_dropped_records(result.dropped)
-        progress.count_written_records(written=len(result.records), skipped=len(batch.records) - len(result.records))
-        return result
-
-    def _is_error_document(self, batch: Batch) -> bool:
-        if not (self._setup.rejects_error_documents and batch.records):
+    async def _publish_run(self, commit: RunCommit, counts: JobCounts) -> bool:
+        """Store the run, and report its success. Returns False if it is declined, or if the task must stop."""
+        if self.control.stop_reason is StopReason.STOP:
             return False
-        is_first = not self.progress.has_read_records
-        return reject_error_document(self._plugins.info, batch, is_first=is_first) is not batch
+        changed = {} if self._own_plugins is None else self._own_plugins.notices.pending.changed
+        self.control.shielded = True  # it stays set if the run is published, which must then be reported as done
+        if not await self._shape.commits.store_run(commit):
+            self.control.shielded = False
+            self._was_declined = True
+            if self._own_plugins is not None:
+                self._own_plugins.notices.pending.changed = changed  # the sink counts them again
+            return False
 
-    async def _store_run(self, commit: RunCommit) -> bool:
-        notices = self._plugins.notices.pending
-        changed = notices.changed
-        self._control.shielded = True  # it stays set if the run is published, which must then be reported as done
-        if await self._setup.sink.store_run(commit):
-            return True
-
-        self._control.shielded = False
-        self.was_declined = True
-        notices.changed = changed  # the sink counts them again
-        return False
-
-    async def _finish_run(self) -> None:
-        plugins = self._plugins
-        lease = self._setup.plugins
-        source = self.source.plugin
+        source = self._reading.plugin
         assert source is not None
-        await source.acknowledge(self.source.position)
+        if source.acknowledges:
+            await source.acknowledge(self._get_position())
+        self._add_notices(counts, source)
+        await self._shut_down(source)
+        self._owner.report_success(self, counts)
+        del self._reading  # the source refers to this task, and a worker rarely collects garbage
+        if self._own_plugins is not None:
+            self._own_plugins.drop_time_zones()
+        return True
 
-        if self.source.batches:
-            report_choices(source, plugins.notices)
-        await plugins.raise_held_alerts()
-        plugins.binder.found = lease.binder.found.add(plugins.binder.found)
-        if notices := lease.notices.take_notices():  # such as the time zone of the table; one task tells of it
-            plugins.notices.add_notices(0, notices)
-        self.progress.mark_committed(self.source.position, moved=True, stored=True)
-        self.progress.record_stage_time("sinks")
+    def _add_notices(self, counts: JobCounts, source: Any) -> None:
+        shape = self._shape
+        choices = source.describe_choices() if shape.chooses_options and self._reading.batches else ""
+        if choices or self._columns or self._times:
+            counts.fields = shape.describe_notes(choices, self._columns, self._times)
+
+        # One task tells what concerns the whole shape, such as the time zone of the table.
+        for plugins in (shape.plugins, self._own_plugins):
+            if plugins is not None and (notices := plugins.notices.take_notices()):
+                counts.add_notices(notices)
+                counts.fields = merge_fields(counts.fields, notices.fields)
+        if self._own_plugins is not None:
+            counts.writes = self._own_plugins.notices.sum_writes()
+
+    async def _shut_down(self, source: Source) -> None:
+        self.control.close()
+        try:
+            if self._shape.shares_source_context:
+                await source.shutdown()
+            else:
+                await self.plugins.shut_down(source, self._lease.info.source_step)
+        except Exception as error:  # noqa: BLE001 -- committed rows are safe whatever happens here
+            self.plugins.notices.log_event("a plugin failed to close", error=type(error).__name__)
+
+    def _get_position(self) -> Any:
+        return self._reading.batches[-1].end if self._reading.batches else None
+
+    def describe_success(self, counts: JobCounts) -> DoneReport:
+        """Return the last report of a task whose success is not reported together with others."""
+        now = self._shape.plugins.process_host.monotonic()
+        seconds = (self._read_at - self.started_at, 0, self._transformed_at - self._read_at, now - self._transformed_at)
+        return DoneReport(
+            **(self._lease.job.report_header | {"key": self.key}),
+            seconds=now - self.started_at,
+            position=self._get_position(),
+            counts=counts,
+            initial_records=0,
+            spent=tuple([int(stage * 1000) for stage in seconds]),
+        )
+
+    # ---- becoming a job
+
+    async def _go_on_as_job(self, run: JobRun) -> JobReport:
+        """Handle the job that has taken the place of this task."""
+        if self._reading.plugin is None and self._failure is None:
+            return await run_shard(run)
+
+        source = ReadAheadSource(run.plugins, self._reading)
+        try:
+            return await ShardRun(run).continue_small_task(source, self._failure, was_declined=self._was_declined)
+        finally:
+            del self._reading  # as after a success
+            self._failure = None
+
+    # ---- what its plugins report
+
+    def _adopt_context(self, context: PluginContext, plugin: str, **changes: Any) -> PluginContext:
+        return adopt_context(context, plugin, self, replace(context.refresh, task=self.key.task), **changes)
+
+    def _open_rotation(self, stated: str, issuer: str) -> Rotation:
+        assert self._options is not None
+        return self.plugins.open_rotation(self._options.secrets, stated, issuer)
+
+    def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
+        self._columns += ((tuple(missing), tuple(present)),)
+
+    def report_times(self, names: Sequence[str]) -> None:
+        self._times += tuple(names)
+
+    def describe_holder(self) -> str:
+        return self.plugins.notices.describe_holder()
+
+    def warn(self, text: str) -> None:
+        self.plugins.notices.warn(text)
+
+    def add_plugin_note(self, text: str) -> None:
+        self.plugins.notices.add_plugin_note(text)
+
+    def count_changed_values(self, field: str, reason: str, count: int) -> None:
+        self.plugins.notices.count_changed_values(field, reason, count)
+
+    def report_schema_change(self, text: str) -> None:
+        self.plugins.notices.report_schema_change(text)
+
+    def report_writes(self, report: WriteReport) -> None:
+        self.plugins.notices.report_writes(report)
+
+    def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
+        self.plugins.notices.log_masked_event(plugin, event, **fields)
+
+    async def raise_alert(self, text: str, **options: Any) -> None:
+        await self.plugins.notices.raise_alert(text, **options)

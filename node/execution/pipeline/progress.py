@@ -47,6 +47,13 @@ def _name_target(letter: DeadLetter, target: str) -> DeadLetter:
     return msgspec.structs.replace(letter, shard=target, digest=digest)
 
 
+def add_drops(drops: Drops, dropped: Sequence[Dropped]) -> Drops:
+    """Return the counts of dropped records with those of a row batch."""
+    for drop in dropped:
+        drops = merge_drop_counts(drops, {drop.reason: (drop.count, drop.example[:MAX_EXAMPLE_LENGTH], drop.expected)})
+    return drops
+
+
 class FinalProgress(TypedDict):
     """The fields of a job's last report that describe its progress, such as position and counts; see `BaseReport`."""
 
@@ -186,11 +193,7 @@ class ShardProgress:
     def count_dropped_records(self, dropped: Sequence[Dropped]) -> None:
         """Count the records that the source or a transform has dropped."""
         if dropped:
-            drops: Drops = {}
-            for drop in dropped:
-                example = drop.example[:MAX_EXAMPLE_LENGTH]
-                drops = merge_drop_counts(drops, {drop.reason: (drop.count, example, drop.expected)})
-            self._live.drops = merge_drop_counts(self._live.drops, drops)
+            self._live.drops = add_drops(self._live.drops, dropped)
 
     def add_new_fields(self, fields: Fields) -> None:
         """Report fields that no published run has seen."""
@@ -302,6 +305,9 @@ class ShardProgress:
         now = self._now()
         self._spent[stage] += now - self._lap_at
         self._lap_at = now
+
+    def add_stage_time(self, stage: str, seconds: float) -> None:
+        self._spent[stage] += seconds
 
     def adopt_stage_times(self, earlier: "ShardProgress") -> None:
         """Go on from the times of a small task whose rows this shard has taken over."""

@@ -1,33 +1,42 @@
 """Sends the row batches of many small tasks through one instance of each transform; see `jobs.small_tasks`.
 
 A transform that runs in a thread evaluates expressions, and a query costs the same for one row as for a thousand. So
-its row batches wait in one queue for all leases with equal transforms. Other transforms are applied at once.
+its row batches wait in one queue for all shapes with equal transforms. Other transforms are applied at once.
 
-Names are bound for each small task afterwards, by the code of a shard. A small task gets no result if that would take
-more: a dead letter, a notice or an error. Its own pipeline then transforms its rows again, which has no side effect.
+Names are bound afterwards by the code of a shard, once for each *layout*: the fields before and after each transform.
+A small task gets no result if that would take more: a dead letter, a notice or an error. Its own pipeline then
+transforms its rows again, which has no side effect.
 """
 
 import asyncio
 import time
 from collections.abc import Hashable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
+from cachetools import FIFOCache
 
+from collect_node._plugin.changes import CHANGE
+from collect_node._plugin.data import list_batch_fields
+from collect_node._plugin.notices import NoticeText
 from collect_node.grouping import chunk_by_size
 from collect_node.plugin import Batch, CollectError, Transform
+from node.execution.host.binding import NameBinder
 from node.execution.host.dead_letters import DeadLetters
-from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.fallbacks import report_unexpected_error, suppress_shortcut_error
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys, bind_solo_keys
 from node.execution.pipeline.transform_thread import TransformThread
 from node.execution.pipeline.transforms import ShardTransforms
 from plugins.catalog.capabilities import TransformsManyRuns, require_capability
+from state.facts import BoundNames
 
 CALL_INTERVAL = 0.05
 """The least seconds between the starts of two calls from a queue. The first row batch waits for nothing."""
 MAX_CALL_RECORDS = 20_000
+MAX_LAYOUTS = 1024
+_UNBOUND = BoundNames()
 
 StepResults = list[Batch]
 """The result of each transform, in order, for one row batch."""
@@ -40,11 +49,13 @@ def can_share_transforms(info: JobInfo) -> bool:
 
 
 class SharedTransforms:
-    """The transforms that the tasks of one lease share. Their mask keys are bound in the lease's `plugins`."""
+    """The transforms that the tasks of one shape share. Their mask keys are bound in the shape's `plugins`."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
         self._transforms: list[Transform] = []
+        self._reaches_nested: list[bool] = []
+        self._bindings = FIFOCache[Hashable, BoundNames | None](MAX_LAYOUTS)
         self._queue_key: Hashable = None
         self._shared = {} if plugins.process_host.shared is None else plugins.process_host.shared
 
@@ -53,6 +64,9 @@ class SharedTransforms:
         plugins = self._plugins
         for index in range(len(plugins.info.spec.transform)):
             self._transforms.append(await plugins.create_transform(index))
+        self._reaches_nested = [
+            require_capability(each, TransformsManyRuns).reaches_nested for each in self._transforms
+        ]
         bind_solo_keys(plugins, is_resumed=False)
         bind_mask_keys(plugins, self._transforms, Batch("", [], None, None), None)
 
@@ -60,26 +74,62 @@ class SharedTransforms:
             reads_clock = any(names.run_fields or names.filters_by_time for names in plugins.binder.transforms)
             self._queue_key = SharedTransforms, *(_describe_transform(each, reads_clock) for each in self._transforms)
 
-    async def transform_batch(self, small_task: JobPlugins, batch: Batch) -> Batch | None:
-        """Transform a row batch of one small task, with the result that `ShardTransforms.apply` would give.
+    async def transform_run(self, batches: Sequence[Batch]) -> tuple[list[Batch], BoundNames | None] | None:
+        """Transform the row batches of one small task. Returns what a shard would write, and the names it would bind.
 
         Returns None if that would cause a dead letter, a notice or an error. The task then needs its own transforms.
         """
-        results = None
-        if self._queue_key is None:
-            with suppress_shortcut_error(small_task.notices.log_event):
-                [results] = self.apply_steps([batch])
-        else:
-            if self._queue_key not in self._shared:
-                self._shared[self._queue_key] = _TransformQueue(self, self._shared, self._queue_key)
-            results = await self._shared[self._queue_key].add_batch(batch)
-        if results is None or any(result.rejected for result in results):
+        traces = []
+        for batch in batches:
+            steps = self._apply_at_once(batch) if self._queue_key is None else await self._queue_batch(batch)
+            if steps is None:
+                return None
+            traces.append([batch, *steps])
+
+        layout = tuple(map(self._describe_layout, traces))
+        if None in layout:
+            return None
+        if layout not in self._bindings:
+            self._bindings[layout] = self._bind_names(traces)
+        names = self._bindings[layout]
+        return None if names is _UNBOUND else ([_build_result(trace) for trace in traces], names)
+
+    def _apply_at_once(self, batch: Batch) -> StepResults | None:
+        try:
+            return self.apply_steps([batch])[0]
+        except Exception as error:  # noqa: BLE001 -- the task's own transforms report it
+            report_unexpected_error(error, self._plugins.process_host.log)
             return None
 
+    def _queue_batch(self, batch: Batch) -> "asyncio.Future[StepResults | None]":
+        if self._queue_key not in self._shared:
+            self._shared[self._queue_key] = _TransformQueue(self, self._shared, self._queue_key)
+        queue: _TransformQueue = self._shared[self._queue_key]
+        return queue.add_batch(batch)
+
+    def _describe_layout(self, trace: Sequence[Batch]) -> Hashable:
+        """Return all that a `NameBinder` looks at in a row batch and in its results. None: a shard must bind them."""
+        layout: list[Hashable] = [trace[0].stream]
+        for index, batch in enumerate(trace):
+            fields = list_batch_fields(batch)
+            is_empty_table = batch.schema.fields and not batch.records
+            if batch.rejected or is_empty_table or CHANGE in fields:
+                return None
+            layout += batch.schema, min(len(batch.records), 2), tuple(fields)
+            if index < len(self._transforms) and self._reaches_nested[index]:
+                layout.append(tuple(self._transforms[index].list_received_fields(batch)))
+        return tuple(layout)
+
+    def _bind_names(self, traces: Sequence[Sequence[Batch]]) -> BoundNames | None:
+        """Bind the names with the code of a shard. Returns `_UNBOUND` if that fails, or has something to say."""
+        notices: list[NoticeText] = []
+        binder = self._plugins.create_binder(notices.append)
         try:
-            return _AppliedTransforms(small_task, self._transforms, results).apply(batch, _NO_LETTERS)
+            for batch, *steps in traces:
+                _AppliedTransforms(self._plugins, self._transforms, steps, binder).apply(batch, _NO_LETTERS)
         except CollectError:  # a name has no match
-            return None
+            return _UNBOUND
+        return _UNBOUND if notices else self._plugins.binder.found.add(binder.found) or None
 
     def apply_steps(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
         """Send row batches through all transforms, and return the results for each. Errors are not caught.
@@ -89,7 +139,7 @@ class SharedTransforms:
         steps: list[StepResults] = [[] for _ in batches]
         for transform in self._transforms:
             given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]
-            results = require_capability(transform, TransformsManyRuns).apply_to_many(given)
+            results = cast("TransformsManyRuns", transform).apply_to_many(given)
             if results is None:
                 return [None] * len(batches)
 
@@ -105,6 +155,11 @@ class SharedTransforms:
         return [None] * len(batches)
 
 
+def _build_result(trace: Sequence[Batch]) -> Batch:
+    """Return the last result of a row batch. Its `dropped` is what the transforms left out, not the source."""
+    return msgspec.structs.replace(trace[-1], dropped=[drop for step in trace[1:] for drop in step.dropped])
+
+
 def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a value, not a mode
     """Return all that the results of a transform depend on. Its options include the value of a mask key."""
     context = transform.context
@@ -118,10 +173,16 @@ _NO_LETTERS = DeadLetters("", secrets=set())
 class _AppliedTransforms(ShardTransforms):
     """The transforms of one small task, whose results for its row batch are known already."""
 
-    def __init__(self, plugins: JobPlugins, transforms: list[Transform], results: StepResults) -> None:
+    def __init__(
+        self, plugins: JobPlugins, transforms: list[Transform], results: StepResults, binder: NameBinder
+    ) -> None:
         super().__init__(plugins)
         self._transforms = transforms
         self._results = results
+        self._binder = binder
+
+    def _get_binder(self) -> NameBinder:
+        return self._binder
 
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:  # noqa: ARG002 -- the parent's
         return self._results[index]

@@ -1,12 +1,12 @@
 """Reads the source of one shard, and checks that its row batches follow each other."""
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 
+import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Position, Source
-from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
@@ -14,6 +14,16 @@ from node.execution.pipeline.transforms import check_batch_type
 from node.spec.masks import conceal_position
 
 CreateSource = Callable[[], Awaitable[Source]]
+
+
+class Reading(msgspec.Struct):
+    """A source that is read without a pipeline: its instance, the context and the result of its `collect`."""
+
+    plugin: Source | None = None
+    context: CollectContext | None = None
+    stream: AsyncIterator[Batch] | None = None
+    batches: list[Batch] = []
+    has_ended: bool = False
 
 
 class ShardSource:
@@ -107,45 +117,31 @@ class ShardSource:
 
 
 class ReadAheadSource(ShardSource):
-    """A source that is read before a pipeline exists. A pipeline that takes it over fetches nothing again.
+    """A source that a small task has begun to read. A pipeline that takes it over fetches nothing again.
 
-    Attributes:
-        batches: The row batches that were read ahead.
-        has_ended: Whether the source was read to its end.
+    Args:
+        plugins: The plugins of the job.
+        reading: What the task has opened and read.
 
     """
 
-    def __init__(self, plugins: JobPlugins) -> None:
+    def __init__(self, plugins: JobPlugins, reading: Reading) -> None:
         super().__init__(plugins, plugins.create_source)
-        self.batches = deque[Batch]()
-        self.has_ended = False
+        self.plugin = reading.plugin
+        self._stream = reading.stream
+        self._context = reading.context
+        self.batches = deque(reading.batches)
+        self.has_ended = reading.has_ended
         self._error: CollectError | None = None
-        self._context: CollectContext | None = None
 
-    async def read_ahead(
-        self, context: CollectContext, control: JobControl, may_go_on: Callable[[Sequence[Batch]], bool]
-    ) -> None:
-        """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the row batches so far.
+    def postpone_error(self, error: BaseException) -> bool:
+        """Raise an error of the source only after the earlier row batches, which a pipeline then commits first.
 
-        An error of the source is raised only if no row batch has been read yet. Otherwise it is kept for later, so that
-        a pipeline can commit the earlier row batches first.
+        Returns False if the error must be raised at once.
         """
-        self.plugin = plugin = await self._create()
-        self._context = context
-        super().start_reading(context)
-
-        try:
-            while (batch := await control.wait_interruptibly(super().read_batch)) is not None:
-                self.advance(batch)
-                self.batches.append(batch)
-                if plugin.needs_commit or not may_go_on(self.batches):
-                    return
-        except StopAsyncIteration:
-            self.has_ended = True
-        except CollectError as error:
-            if not self.batches:
-                raise
+        if self.batches and not self.has_ended and isinstance(error, CollectError):
             self._error = error
+        return self._error is not None
 
     @property
     def has_read_ahead(self) -> bool:

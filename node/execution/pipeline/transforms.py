@@ -12,7 +12,7 @@ from collect_node._plugin.duplicate_keys import report_duplicate_keys
 from collect_node._plugin.notices import as_note
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from node.core.protocol.jobs import NO_STEP, JobStep
-from node.execution.host.binding import SINK
+from node.execution.host.binding import SINK, NameBinder
 from node.execution.host.change_rules import reshapes_rows
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
 from node.execution.host.plugins import JobPlugins
@@ -102,7 +102,7 @@ class ShardTransforms:
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
         replay = self._info.job.replay
-        binder = self._plugins.binder
+        binder = self._get_binder()
         stream = self._info.stream_name or batch.stream
         binds = binder.is_needed and not replay and bool(batch.records or batch.schema.fields)
         if binds:
@@ -128,6 +128,9 @@ class ShardTransforms:
         if has_lost_schema and self._info.job.mode == "full":
             result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
+
+    def _get_binder(self) -> NameBinder:
+        return self._plugins.binder
 
     def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
         """Give `result`, the transformed row batch of an empty table, a schema with only its key fields.

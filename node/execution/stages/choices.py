@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from collect_node.plugin import Batch, Record, Source
+from collect_node.plugin import Batch, Record
 from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY
 from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
@@ -31,14 +31,14 @@ def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:
     return []
 
 
-def report_choices(source: Source | None, notices: JobNotices, reported: str = "") -> str:
-    """Add a note with the options that the source has chosen, unless they equal `reported`, and return their text."""
-    if not isinstance(source, ChoosesOptions):  # a replay of dead letters has another source
-        return ""
-    choices = source.describe_choices()
-    if choices and choices != reported:
+def _describe_choices(source: object) -> str:
+    return source.describe_choices() if isinstance(source, ChoosesOptions) else ""  # a replay has another source
+
+
+def report_choices(choices: str, notices: JobNotices) -> None:
+    """Add a note with the result of `ChoosesOptions.describe_choices`."""
+    if choices:
         notices.add_note(CHOICES, choices.split("; "))
-    return choices
 
 
 class ChoicesStage(Stage):
@@ -51,7 +51,10 @@ class ChoicesStage(Stage):
     _reported_choices = ""
 
     async def apply(self, batch: Batch) -> Batch:
-        self._reported_choices = report_choices(self.source.plugin, self.plugins.notices, self._reported_choices)
+        choices = _describe_choices(self.source.plugin)
+        if choices != self._reported_choices:
+            self._reported_choices = choices
+            report_choices(choices, self.plugins.notices)
 
         if batch.records and not self._has_seen_records:
             self._has_seen_records = True

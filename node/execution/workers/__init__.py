@@ -9,6 +9,7 @@
     crashed_targets    finds the target whose input crashes a worker
     spawning           starts the process of a worker
     worker             the main program of a worker process
+    running_jobs       the jobs and small tasks of a worker, and their reports
     worker_protocol    the messages between a node and its workers
 
 Within `node.execution`, it may import `host`, `pipeline` and `jobs`. Only `worker` imports `node.job_catalog`.

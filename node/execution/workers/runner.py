@@ -348,8 +348,8 @@ class Runner:
 
         if progress.done:
             self._on_report(BundleReport(bundle_entry.bundle, progress.done))
-        for _, keys in progress.done:
-            for key in self._entries.keys() & keys:  # it was told to stop, but too late
+        for alike in progress.done:
+            for key in self._entries.keys() & alike.keys:  # it was told to stop, but too late
                 if (successor := self._remove_job_entry(key)) is not None:
                     self.submit_job(successor)
         for key, report in progress.left.items():

@@ -5,7 +5,6 @@ is not sent the key of the mesh, and has no ledger and no HTTP API.
 """
 
 import asyncio
-import functools
 import importlib
 import logging
 import operator
@@ -23,30 +22,24 @@ from collect_node.platform.processes import exit_with_parent, ignore_stop_signal
 from collect_node.platform.sockets import inherit_socket
 from node.base.logs import mask_library_logs, report_loop_error
 from node.base.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
-from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, is_plain_success
+from node.core.protocol.jobs import JobBundle, JobKey
 from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables, read_original_variables
 from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
-from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
-from node.execution.host.plugins import JobPlugins
 from node.execution.host.programs import Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
-from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
-from node.execution.jobs.failures import build_refusal_report
-from node.execution.jobs.job import JobRun
-from node.execution.jobs.small_tasks import LateBundles, LeaseContext
 from node.execution.workers.blocked_code import DirectWriter, PluginMonitor
 from node.execution.workers.plugin_logs import PluginLogHandler
+from node.execution.workers.running_jobs import RunningJobs
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
-    JobReported,
     LoopBlocked,
     Message,
     PluginCounted,
@@ -64,7 +57,6 @@ from node.execution.workers.worker_protocol import (
 )
 from node.job_catalog import create_targets_source, handle_job
 from plugins.http.session import SessionPool
-from plugins.shared.concurrency import TaskSet
 from plugins.shared.network.net import NetworkRules
 from plugins.transforms import function_output
 from plugins.transforms.function_threads import running_calls
@@ -83,12 +75,8 @@ class NodeConnection(asyncio.Protocol):
         self._write: Callable[[bytes], None]
         self._host: PluginHost
         self._monitor: PluginMonitor | None = None
-        self._successes = BundleSuccesses(functools.partial(self._send_result, with_counts=True))
-        self._bundle_numbers: dict[JobKey, int] = {}
-        """The number of the bundle of each job that is still in one."""
+        self._jobs: RunningJobs
         self._counters = PluginCounters()
-        self._job_runs: dict[JobKey, JobRun] = {}
-        self._tasks = TaskSet()
         self._calls = WorkerCalls(self._send)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -96,19 +84,18 @@ class NodeConnection(asyncio.Protocol):
         self._write = self._transport.write
 
     def data_received(self, data: bytes) -> None:
-        late_bundles = LateBundles()
         for message in self._frames.feed(data):
             match message:
                 case WorkerSetup():
                     self._apply_setup(message)
                 case StartBundle(number, bundle):
-                    self._start_bundled_jobs(number, bundle)
+                    self._jobs.start_jobs(bundle, number)
                 case StartJob(job):
-                    self._start_job(job, late_bundles.ensure_lease)
-                case StopWorkerJob(key, drain) if key in self._job_runs:
-                    self._job_runs[key].control.request_stop(StopReason.DRAIN if drain else StopReason.STOP)
-                case SetWorkerRate(key, rate) if key in self._job_runs:
-                    self._job_runs[key].plugins.set_rate(rate)
+                    self._jobs.start_jobs(JobBundle(job, {job.key: job.spec}))
+                case StopWorkerJob(key, drain):
+                    self._jobs.stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
+                case SetWorkerRate(key, rate):
+                    self._jobs.set_rate(key, rate)
                 case WorkerReply():
                     self._calls.handle_reply(message)
 
@@ -146,6 +133,7 @@ class NodeConnection(asyncio.Protocol):
             running_targets=RunningTargets(self._report_target),
             shared={},
         )
+        self._jobs = RunningJobs(self._host, handle_job, self._send_result)
         if setup.outside_plugins:
             self._watch_plugins(setup.outside_plugins)
         self._send(Ready())
@@ -155,52 +143,19 @@ class NodeConnection(asyncio.Protocol):
         """Prepare for outside plugins, which may block the event loop, and may log from a thread."""
         self._write = DirectWriter(self._transport.get_extra_info("socket").dup()).write
         # This comes before the import, so that `logging.basicConfig` there adds no handler that would leak secrets.
-        logging.getLogger().addHandler(PluginLogHandler(self._list_job_notices))
+        logging.getLogger().addHandler(PluginLogHandler(self._jobs.list_notices))
         # They are imported first, because a slow import is no fault. One that does not load fails its jobs.
         plugins = {key: self._host.registry.find_plugin(*key.split(":", 1)) for key in keys}
         loaded = {key: plugin for key, plugin in plugins.items() if plugin is not None}
         self._monitor = PluginMonitor(loaded, lambda description: self._send(LoopBlocked(description)))
 
-    def _list_job_notices(self) -> list[JobNotices]:
-        return [job_run.plugins.notices for job_run in list(self._job_runs.values())]  # another thread may ask
-
-    def _start_bundled_jobs(self, number: int, bundle: JobBundle) -> None:
-        lease = LeaseContext(bundle.first, self._host)
-        for job in bundle:
-            self._bundle_numbers[job.key] = number
-            self._start_job(job, lambda _: lease)
-
-    def _start_job(self, job: Job, find_lease: Callable[[JobPlugins], LeaseContext | None]) -> None:
-        try:
-            plugins = JobPlugins(job, self._host)
-            job_run = self._job_runs[job.key] = JobRun(plugins, self._host, self._send_report, find_lease(plugins))
-        except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
-            self._send_report(build_refusal_report(job, error))
-        else:
-            self._tasks.start(job_run.run(handle_job))
-
-    def _send_report(self, report: JobReport) -> None:
-        """Send a job's report. Raises one of `UNENCODABLE` if it cannot be encoded; the job then sends another."""
-        has_ended = report.state != "progress"
-        if has_ended:
-            self._job_runs.pop(report.key, None)
-
-        number = self._bundle_numbers.get(report.key)
-        if number is None:
-            self._send_result(JobReported(report), with_counts=has_ended)
-        elif is_plain_success(report):
-            self._successes.add_report(number, report)
-        else:
-            self._send_result(BundleProgress(number, left={report.key: report}), with_counts=has_ended)
-        self._bundle_numbers.pop(report.key, None)
-
-    def _send_result(self, message: Message, *, with_counts: bool) -> None:
-        """Send a message, preceded by the plugins' counters if `with_counts` is set.
+    def _send_result(self, message: Message, has_ended: bool) -> None:  # noqa: FBT001 -- a callback
+        """Send a message, preceded by the plugins' counters if a job has ended.
 
         The counters cannot wait for the next tick when a job ends, because the worker may be replaced before it.
         """
         frame = encode_frame(message)
-        if with_counts and (counts := self._counters.take_counts()):
+        if has_ended and (counts := self._counters.take_counts()):
             frame = encode_frame(PluginCounted(counts)) + frame
         self._write(frame)
 
@@ -215,10 +170,8 @@ class NodeConnection(asyncio.Protocol):
         self._write(encode_frame(message))
 
     def _on_tick(self) -> None:
-        now = time.monotonic()
-        for job_run in list(self._job_runs.values()):
-            job_run.on_tick(now)
-        committing = [key for key, run in self._job_runs.items() if run.control.committing]
+        self._jobs.on_tick(time.monotonic())
+        committing = self._jobs.list_committing_jobs()
         overdue = []
         if self._monitor is not None:
             self._monitor.record_tick()

@@ -86,7 +86,7 @@ class TargetReader:
     async def _open_derived_source(self, plugins: JobPlugins) -> AsyncIterator[Source]:
         if not has_variable_connection(self._task.info.spec.source):
             self._first = self._first or (plugins, await plugins.build_source_access())
-            plugins.join_lease(*self._first)
+            plugins.adopt_setup(*self._first)
         await self._check_sinks(plugins, asks_databases=True)
 
         async with plugins.open_source() as source:

@@ -2,6 +2,7 @@
 
 __main__  the rows of the report, and their limits
 api       the server that the tasks read
+calls     counts the Python calls of a task in real nodes, with the help of `profiling/`
 lab       starts the API, the databases, and the meshes, and builds the tasks that use them
 meters    measures one load on a fresh mesh, or the plain loop
 paced     measures single submits at the pace of an application

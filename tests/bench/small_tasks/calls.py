@@ -24,7 +24,6 @@ from tests.bench.small_tasks.lab import Lab, Sink, Spec, run_api, run_database
 from tests.bench.small_tasks.meters import encode_tasks, submit_tasks, wait_for_successes
 from tests.scenarios.mesh import Mesh, wait_until
 
-
 Function = tuple[str, int, str]
 """Its file, line and name."""
 BUILT_IN = "~"
@@ -67,8 +66,12 @@ async def profile_tasks(
                     await wait_for_successes(client, first_load + count)
             mains = {Path(folder, f"{node.pid}.prof") for node in mesh.nodes}
 
-        workers = set(Path(folder).glob("*.prof")) - mains
+        workers = _list_files(Path(folder), ".prof") - mains
         return Profiles(_count_calls(mains), _count_calls(workers), count)
+
+
+def _list_files(folder: Path, suffix: str) -> set[Path]:
+    return set(folder.glob(f"*{suffix}"))
 
 
 @contextlib.asynccontextmanager
@@ -78,7 +81,7 @@ async def _profile_processes(mesh: Mesh, folder: Path) -> AsyncIterator[None]:
 
     async def toggle_profiles(suffix: str) -> None:
         async def have_all_answered() -> bool:
-            return len(list(folder.glob(f"*{suffix}"))) == len(processes)
+            return len(_list_files(folder, suffix)) == len(processes)
 
         for process in processes:
             process.send_signal(signal.SIGUSR2)
@@ -105,7 +108,9 @@ async def _print_profiles(flags: argparse.Namespace) -> None:
         lab = Lab(api, 1.0)
         async with run_database(flags.sink) as sink:
             build_task = functools.partial(workloads.build_task, lab, sink, flags.kind)
-            profiles = await profile_tasks(lab, sink, build_task, flags.tasks, nodes=flags.nodes, is_bulk=not flags.single)
+            profiles = await profile_tasks(
+                lab, sink, build_task, flags.tasks, nodes=flags.nodes, is_bulk=not flags.single
+            )
     for name, calls in (("workers", profiles.workers), ("main processes", profiles.mains)):
         print(f"== {name}: ", end="")
         _print_functions(calls, profiles.tasks)

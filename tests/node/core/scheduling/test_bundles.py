@@ -1,5 +1,6 @@
 """Small tasks that a steward leases together. Each can still be controlled by itself."""
 
+import asyncio
 import itertools
 from typing import Any
 
@@ -12,12 +13,13 @@ from collect_node.schema.spec import TaskSpec
 from gossip.identity import Boot, NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
-from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
+from node.core.protocol.jobs import AlikeSuccesses, BundleReport, Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.wire import pack_bundle
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.executor import MIN_REFILL, SMALL_LEASE, Credit
 from node.core.task_view import TaskReader
 from node.core.user_facts import SubmitOrigin, build_bulk_command_fact, build_submit_facts, split_submit
+from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.spec.effective import decode_spec
 from sharding.ids import parse_task_id
 from state.commands import COMMAND_TYPES
@@ -41,7 +43,7 @@ def submit_bundle(harness: CoreHarness, count: int = 5) -> tuple[JobBundle, list
 
 def report_success(harness: CoreHarness, bundle: JobBundle, keys: list[JobKey], size: int = 0) -> None:
     harness.core.handle_runner_reports(
-        [BundleReport(bundle, [(JobCounts(2, 2, bytes=size), keys)])], harness.now, harness.wall
+        [BundleReport(bundle, [AlikeSuccesses(JobCounts(2, 2), keys, [size] * len(keys))])], harness.now, harness.wall
     )
     harness.flush()
 
@@ -235,7 +237,8 @@ FINDINGS = JobCounts(2, 2, fields={"": ["id"]}, names=BoundNames(columns={"": ["
 
 def test_what_a_job_has_found_stays_its_own(harness: CoreHarness) -> None:
     bundle, (first, *others) = submit_bundle(harness)
-    done = [(FINDINGS, [first]), (JobCounts(2, 2, names=BoundNames(columns={"": ["other"]})), others)]
+    other_findings = JobCounts(2, 2, names=BoundNames(columns={"": ["other"]}))
+    done = [AlikeSuccesses(FINDINGS, [first], [0]), AlikeSuccesses(other_findings, others, [0] * len(others))]
     harness.core.handle_runner_reports([BundleReport(bundle, done)], harness.now, harness.wall)
     harness.flush()
 
@@ -300,14 +303,18 @@ def test_a_bundle_on_another_node_runs_once(lose: type[messages.ReplicaMessage] 
 
 
 @pytest.mark.parametrize("lose", [None, messages.BundleSucceeded])
-def test_jobs_that_differ_only_in_size_share_a_message_and_an_outcome(
+async def test_jobs_that_differ_only_in_size_share_a_message_and_an_outcome(
     lose: type[messages.ReplicaMessage] | None,
 ) -> None:
     steward, other, tasks = make_remote_bundle()
     deliver_messages(steward, other)
     counts = [JobCounts(rows, rows, bytes=size) for rows, size in ((1, 30), (2, 40), (1, 10), (1, 20))]
-    done = [(each, [key]) for each, key in zip(counts, other.jobs, strict=True)]
-    other.core.handle_runner_reports([BundleReport(other.bundles[0], done[::-1])], other.now, other.wall)
+    progress: list[BundleProgress] = []
+    successes = BundleSuccesses(progress.append)
+    for each, key in reversed(list(zip(counts, other.jobs, strict=True))):
+        successes.add_success(0, key, each)
+    await asyncio.sleep(0)
+    other.core.handle_runner_reports([BundleReport(other.bundles[0], progress[0].done)], other.now, other.wall)
     other.flush()
     sent = [message for _, message in other.outbox if isinstance(message, messages.BundleSucceeded)]
     assert (len(sent), any(message.sizes for message in sent)) == (2, True)

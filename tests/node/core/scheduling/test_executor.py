@@ -9,6 +9,7 @@ from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
 from node.core.protocol.jobs import (
+    AlikeSuccesses,
     BundleReport,
     FailedReport,
     Job,
@@ -95,7 +96,9 @@ def test_each_written_row_is_counted_once() -> None:
     executor.handle_report(PlannedReport(key=plan.key, token=plan.token, stream_plans=tables), 0.0)
     bundle = JobBundle(solo, dict.fromkeys((solo.key, bench.make_job(kind="solo").key), solo.spec))
     executor.accept_jobs(OLD, bundle, 0.0)
-    executor.handle_bundle_report(BundleReport(bundle, [(JobCounts(written=100), [*bundle.specs])]), 0)
+    executor.handle_bundle_report(
+        BundleReport(bundle, [AlikeSuccesses(JobCounts(written=100), [*bundle.specs], [0] * len(bundle.specs))]), 0
+    )
     assert executor.written == 227
 
 

@@ -18,7 +18,16 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Record
 from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey, JobReport, ShardResults, TaskBatchMembership, TaskPast
+from node.core.protocol.jobs import (
+    SOURCE_FAILED_HINT,
+    Job,
+    JobBundle,
+    JobKey,
+    JobReport,
+    ShardResults,
+    TaskBatchMembership,
+    TaskPast,
+)
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -27,10 +36,9 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
-from node.execution.jobs.job import JobRun
-from node.execution.jobs.shards import ShardRun
-from node.execution.jobs.small_tasks import LateBundles, LeaseContext
+from node.execution.jobs.open_shapes import OpenShape, OpenShapes
 from node.execution.pipeline.pipeline import Pipeline
+from node.execution.workers.running_jobs import RunningJobs
 from node.job_catalog import handle_job
 from node.spec.connections import Connection
 from plugins.catalog.registry import Registry
@@ -55,17 +63,19 @@ Page = list[Record] | int
 
 
 class Worker:
-    """Runs bundles as a worker process does. `requests`: by path. `pipelines`: how many have run."""
+    """Runs bundles as a worker process does. `requests`: by path. `pipelines`, `whole_jobs`: how many have run."""
 
     def __init__(self, api: FakeApi, folder: Path, shared: dict[Any, Any]) -> None:
         self._api = api
         self._file = folder / "copy.db"
         self._numbers = itertools.count()
-        self._source = {"plugin": "http", "records": "rows", "next": "next"}
+        self.source: dict[str, Any] = {"plugin": "http", "records": "rows", "next": "next"}
         self.pages: dict[str, Page] = {}
         self.requests = Counter[str]()
+        self.seen: list[tuple[str, str | None]] = []
         self.pipelines = 0
-        self.runs: list[JobRun] = []
+        self.whole_jobs = 0
+        self._reports: dict[JobKey, asyncio.Future[JobReport]] = {}
         self.environment = {"COLLECT_SECRET_MASK": "first key"}
         api.handler = self._answer
 
@@ -85,9 +95,15 @@ class Worker:
             http=api.pool.get_session,
             shared=shared,
         )
+        self.jobs = RunningJobs(self._host, handle_job, self._keep_report)
+
+    def _keep_report(self, message: Any, has_ended: bool) -> None:
+        if has_ended:
+            self._reports.pop(message.report.key).set_result(message.report)
 
     async def _answer(self, request: web.Request) -> web.Response:
         self.requests[request.path] += 1
+        self.seen.append((request.query_string, request.headers.get("Authorization")))
         page = self.pages[request.path]
         if page == HANGS:
             await asyncio.sleep(NEVER)
@@ -104,13 +120,13 @@ class Worker:
         info = ConnectionInfo(name="api", url=url, plugin="http", granted=True, moved_ms=moved_ms)
         connection = Connection(info, ConnectionSpec(url=url))
         self.environment["COLLECT_SECRET_api@default"] = msgspec.json.encode(connection).decode()
-        self._source["connection"] = "api"
+        self.source["connection"] = "api"
 
     def build_job(self, *pages: Page, load_ms: int = 1000, **sections: Any) -> Job:
         task = f"local-1f8-alwfuau3wyvr6{next(self._numbers):03x}"
         self.pages |= {f"/{task}/{number}": page for number, page in enumerate(pages)}
         spec = {
-            "source": self._source | {"url": self._api.build_url(f"/{task}/0")},
+            "source": self.source | {"url": self._api.build_url(f"/{task}/0")},
             "sink": [{"plugin": "sql", "url": "sqlite:copy.db", "table": "items", "mode": "append"}],
             **sections,
         }
@@ -130,19 +146,16 @@ class Worker:
 
     async def run_bundle(self, jobs: Sequence[Job]) -> list[JobReport]:
         """Return the last report of each job."""
-        reports: dict[JobKey, JobReport] = {}
+        reports = {job.key: asyncio.Future[JobReport]() for job in jobs}
+        self._reports |= reports
+        self.jobs.start_jobs(JobBundle(jobs[0], {job.key: job.spec for job in jobs}))
+        return await asyncio.gather(*reports.values())
 
-        def keep_report(report: JobReport) -> None:
-            reports[report.key] = report
-
-        lease = LeaseContext(jobs[0], self._host)
-        self.runs = [JobRun(JobPlugins(job, self._host), self._host, keep_report, lease) for job in jobs]
-        await asyncio.gather(*(run.run(handle_job) for run in self.runs))
-        return [reports[job.key] for job in jobs]
-
-    def find_late_leases(self, jobs: Sequence[Job]) -> list[LeaseContext | None]:
-        bundles = LateBundles()
-        return [bundles.ensure_lease(JobPlugins(job, self._host)) for job in jobs]
+    async def find_shapes(self, jobs: Sequence[Job]) -> list[OpenShape | None]:
+        shapes = OpenShapes(self._host)
+        found = [lease and lease.shape for lease in map(shapes.join_shape, jobs)]
+        await asyncio.gather(*(shape.opened.wait() for shape in found if shape))
+        return found
 
     def select(self, columns: str = "id", table: str = "items") -> list[tuple[Any, ...]]:
         return query_sqlite(self._file, f"SELECT {columns} FROM {table} ORDER BY id")
@@ -151,12 +164,18 @@ class Worker:
 @pytest.fixture
 async def worker(tmp_path: Path, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
     run_pipeline = Pipeline.run
+    create_plugins = JobPlugins.__init__
 
     async def count_pipeline(pipeline: Pipeline) -> None:
         made.pipelines += 1
         await run_pipeline(pipeline)
 
+    def count_whole_job(plugins: JobPlugins, *args: Any, **options: Any) -> None:
+        made.whole_jobs += 1
+        create_plugins(plugins, *args, **options)
+
     monkeypatch.setattr(Pipeline, "run", count_pipeline)
+    monkeypatch.setattr(JobPlugins, "__init__", count_whole_job)
     async with serve_api() as api:
         made = Worker(api, tmp_path, shared)
         yield made
@@ -187,7 +206,7 @@ async def test_small_tasks_need_no_pipeline_and_share_their_expressions(
         ("done", 2, 0),
         ("done", 1, 1),
     ] * 20
-    assert worker.pipelines == 0
+    assert (worker.pipelines, worker.whole_jobs) == (0, 1)
     assert sum(calls) == 40 > len(calls)
 
 
@@ -233,7 +252,7 @@ async def test_an_interrupted_small_task_commits_its_first_pages(worker: Worker,
     attempt = asyncio.create_task(worker.run_bundle([job]))
     if reason is not None:
         await wait_until(lambda: worker.requests[last_page])
-        worker.runs[0].control.request_stop(reason)
+        worker.jobs.stop_job(job.key, reason)
     [report] = await attempt
     assert (report.state, report.counts.written) == ("stopped" if reason is StopReason.DRAIN else "failed", 2)
 
@@ -302,25 +321,46 @@ async def test_leases_with_other_start_times_or_mask_keys_share_no_results(worke
     assert first == again != second
 
 
-async def test_single_jobs_share_a_lease_only_if_they_could_be_one_bundle(worker: Worker) -> None:
-    first, second, stranger = (worker.build_job() for _ in range(3))
-    others = [
+async def test_jobs_share_a_shape_across_submits_but_not_across_tenants_or_attempts(worker: Worker) -> None:
+    first, second = worker.build_job(), worker.build_job()
+    alike = [
+        second,
         worker.build_job(load_ms=2000),
-        worker.build_job(transform=[use_fields(drop=["n"])]),
-        msgspec.structs.replace(second, tenant="other"),
-        msgspec.structs.replace(second, attempt=2),
-        msgspec.structs.replace(second, key=msgspec.structs.replace(second.key, run="r2")),
-        msgspec.structs.replace(
-            stranger, key=JobKey(stranger.key.task.replace("alwf", "blwf"), FIRST_RUN, "solo", "0")
-        ),
+        replace(second, token=(2, "other", 5), past=TaskPast((7,), "next")),
     ]
-    unbundled = [worker.build_job(after_batch="earlier"), msgspec.structs.replace(second, batch=None)]
+    others = [
+        worker.build_job(transform=[use_fields(drop=["n"])]),
+        replace(second, tenant="other"),
+        replace(second, attempt=2, hints={SOURCE_FAILED_HINT: True}),
+        replace(second, batch=None),
+    ]
+    shape, *found = await worker.find_shapes([first, *alike, *others])
 
-    lease, same, *own = worker.find_late_leases([first, second, *others])
+    assert found[: len(alike)] == [shape] * len(alike)
+    assert len({shape, *found} - {None}) == 1 + len(others)
+    may_know_sink = [worker.build_job(name="daily"), replace(second, resume=1), replace(second, attempt=2)]
+    assert await worker.find_shapes(may_know_sink) == [None] * 3
 
-    assert lease is same
-    assert len({lease, *own} - {None}) == 1 + len(others)
-    assert worker.find_late_leases(unbundled) == [None, None]
+
+async def test_the_next_lease_uses_a_changed_secret(worker: Worker) -> None:
+    worker.source["auth"] = {"type": "bearer", "token": {"secret": "TOKEN"}}
+    for number, token in enumerate(["first token", "first token", "second token"]):
+        worker.environment["COLLECT_SECRET_TOKEN"] = token
+        await worker.run_bundle([worker.build_job(list_rows(number))])
+    assert [header for _, header in worker.seen] == ["Bearer first token"] * 2 + ["Bearer second token"]
+    assert worker.whole_jobs == 2
+
+    del worker.environment["COLLECT_SECRET_TOKEN"]
+    [report] = await worker.run_bundle([worker.build_job(list_rows(3))])
+    assert (report.state, report.code, len(worker.seen)) == ("failed", "secret", 3)
+
+
+async def test_each_task_of_a_template_sends_its_own_values(worker: Worker) -> None:
+    tables = [{"q": "a b", "n": 1}, {"q": "c&d", "n": 2.5}, {"q": True, "n": ""}, {"n": 3, "q": ["x", "y"]}, {"n": 4}]
+    for number, params in enumerate(tables):
+        worker.source["params"] = params
+        await worker.run_bundle([worker.build_job(list_rows(number))])
+    assert [query for query, _ in worker.seen] == ["q=a b&n=1", "q=c%26d&n=2.5", "q=true&n=", "n=3&q=x&q=y", "n=4"]
 
 
 async def test_invalid_options_of_the_sink_show_before_any_request(worker: Worker) -> None:
@@ -339,12 +379,7 @@ async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
     is_small_run = small_runs.is_small_run
 
     def count_parsed_answers(batches: Sequence[Batch]) -> bool:
-        sources = (
-            run.shard._small_task.source
-            for run in worker.runs
-            if isinstance(run.shard, ShardRun) and run.shard._small_task
-        )
-        in_memory.append(sum(bool(source.batches) for source in sources))
+        in_memory.append(sum(bool(task._reading.batches) for task in worker.jobs._small_tasks.values()))
         return is_small_run(batches)
 
     monkeypatch.setattr("node.execution.jobs.small_tasks.is_small_run", count_parsed_answers)
