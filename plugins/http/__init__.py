@@ -38,6 +38,7 @@ Below them:
     known_rows  leaves out the rows at the cursor and below it that the sinks have
     known_parents finds the parents that no earlier run has read
     request_times chooses the layout of `{since}`, and sends it early if the API's zone is unknown
+    unix_times  tells a Unix time in the future from a large id
     range_zones doubts a range that the API seems to understand in another zone
     time_zone   converts bounds and cursors to the API's local time
     cached      keeps responses, and asks only whether they have changed

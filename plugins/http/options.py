@@ -266,6 +266,9 @@ class HttpOptions(Endpoint, kw_only=True):
     def sends_unformatted(self, placeholder: str) -> bool:
         return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.endpoints)
 
+    def sends_unix_time(self, placeholder: str) -> bool:
+        return any(endpoint.placeholders.get(placeholder) in ("epoch", "epoch_ms") for endpoint in self.endpoints)
+
     def sends_local_time(self, placeholder: str) -> bool:
         return any(name == placeholder for name, _ in self.local_formats)
 

@@ -13,7 +13,7 @@ The same goes for records whose time lies ahead of the API's clock, even in a ru
 
 import functools
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -25,9 +25,11 @@ from collect_node._data.spelling import spell_like
 from collect_node._data.text_times import find_offset
 from collect_node._plugin.faults import CHANGED_LATER
 from collect_node.plugin import Batch, CollectContext, Dropped, Record
+from plugins.http.options import HttpOptions
 from plugins.http.request_times import is_unzoned_time
 from plugins.http.template import has_hour
 from plugins.http.time_zone import ApiZone
+from plugins.http.unix_times import EARLIEST_UNIX_TIME, UnixTimes
 from plugins.shared.reading import future, selection
 
 _MAX_SHIFT = 2 * 86_400 * 10**9
@@ -50,20 +52,22 @@ class TimeFilter:
         has_distant_rows: Whether some lie further outside than a time zone explains.
         example: The first value of the field; None until a page has had one.
         has_local_times: Whether that value has no zone.
+        unix_times: Tells whether a number in the field is a time in the future.
 
     """
 
     def __init__(
         self,
         context: CollectContext,
-        layouts: Mapping[str, str],
+        options: HttpOptions,
         zone: ApiZone,
         *,
         server_filters: bool,
         layout: str,
         local_formats: Sequence[tuple[str, str]],
+        now: float,
     ) -> None:
-        """`local_formats` are those of `HttpOptions.local_formats`."""
+        """`local_formats` are those of `HttpOptions.local_formats`. `now`: the clock, in seconds since 1970."""
         request = context.request
         self.field = ""
         self.since = None
@@ -75,7 +79,9 @@ class TimeFilter:
         elif request.range is not None:
             self.field = request.range.field
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
-        self.layout = layouts.get(self.field, layout)
+        self.layout = options.formats.get(self.field, layout)
+        is_stated = self.is_open_ended and options.sends_unix_time("since")
+        self.unix_times = UnixTimes(self.field, self.since, is_stated=is_stated, now=now)
         self.has_future_records = False
         self.offset = find_offset(self.since) or find_offset(self.until)
         self.fetched = 0
@@ -129,6 +135,8 @@ class TimeFilter:
             return
         self.learn_layout(batch.records)
         assert self._filter is not None
+        if self.is_open_ended and not self.layout and ordering.get_domain(self.example) == ordering.NUMBER:
+            self.unix_times.learn_values(times)
 
         batch.max_cursor = self._find_max_cursor(batch.records)
         if self.is_open_ended and not self._server_filters:
@@ -227,7 +235,7 @@ class TimeFilter:
         else:
             began = self.convert_bound(began)
             is_after_begin = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
-            recent = [is_after_begin(value) or future.is_unix_time_ahead(value, now) for value in values]
+            recent = [is_after_begin(value) or self.unix_times.is_ahead(value, now) for value in values]
         if not any(recent):
             return
 
@@ -242,8 +250,8 @@ class TimeFilter:
             highest = ordering.MaxValue().include_values(get_column(older, self.field)).best
         if not highest and since.value is None:  # a first run must leave a cursor
             # With a layout such as `epoch`, the cursor is a timestamp and not a number.
-            is_unix_time = not self.layout and any(future.is_unix_time_ahead(value, now) for value in values)
-            fallback = future.EARLIEST_UNIX_TIME if is_unix_time else (began or format_timestamp(now))
+            is_unix_time = not self.layout and any(self.unix_times.is_ahead(value, now) for value in values)
+            fallback = EARLIEST_UNIX_TIME if is_unix_time else (began or format_timestamp(now))
             highest = spell_like(fallback, values[0])
         # None would let the node take the cursor from the records, including the recent ones.
         batch.max_cursor = highest or ""
@@ -270,7 +278,7 @@ class TimeFilter:
             key = self.read_key(value)
             local_now = self.read_bound(format_timestamp(now + 1))  # it has only whole seconds
             return key is not None and key[0] == ordering.INSTANT and bool(key >= local_now)
-        return future.is_ahead(value, now, self._filter.layout.read) or future.is_unix_time_ahead(value, now)
+        return future.is_ahead(value, now, self._filter.layout.read) or self.unix_times.is_ahead(value, now)
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
         example = next(filter(None, get_column(records, self.field)), None)

@@ -63,7 +63,7 @@ from plugins.http.run_memory import RunMemory, select_entries
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
-from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
+from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead
 
 DONE: PageState = {"done": True}
 OWN_START = "own start"
@@ -280,22 +280,26 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
         server_filters = not self._placeholders.isdisjoint({"since", "until"})
         return TimeFilter(
             context,
-            self.options.formats,
+            self.options,
             self._zone,
             server_filters=server_filters,
             layout=layout,
             local_formats=self._local_formats,
+            now=self.context.clock(),
         )
 
     def _refuse_cursor_ahead(self, since: Since, selection: TimeFilter) -> None:
         """Doubt a cursor in the future. No run moves it there, but a stored one may be."""
+        if selection.unix_times.has_passed_future_time:
+            problem = f"{since.field!r} is a Unix time, and an earlier page has one that would hide the rows up to it"
+            self.context.report(FUTURE_CURSOR.attach(problem, f'set formats."{since.field}" to "epoch" or "epoch_ms"'))
         limit = (
             max(self._client.server_time or 0, self.context.clock()) + MAX_CLOCK_SKEW
         )  # a cache may give an old date
         if not selection.has_standard_layout:  # a local time in another layout becomes a cursor as if it were in UTC
             limit += MAX_UTC_OFFSET
         is_start = since.value == since.start  # the task is meant to wait for that time
-        if is_start or not (is_ahead(since.value, limit) or is_unix_time_ahead(since.value, limit)):
+        if is_start or not (is_ahead(since.value, limit) or selection.unix_times.is_ahead(since.value, limit)):
             return
 
         remedy = self.context.refresh

@@ -21,10 +21,6 @@ MAX_CLOCK_SKEW = 300
 """Seconds. A time that is less far ahead comes from an inexact clock, and is not worth a warning."""
 EARLIEST_CURSOR = "1970-01-01T00:00:00Z"
 """Stands in for the present value if all rows lie in the future."""
-EARLIEST_UNIX_TIME = 10**9
-"""The same for a Unix time. It lies in the past as seconds and as milliseconds."""
-MAX_UNIX_TIME_AHEAD = 7 * 86_400
-"""Seconds. A number that would be a Unix time further ahead than this is more likely an id."""
 
 _ABSOLUTE_TIME = re.compile(r".*:\d\d([.,]\d+)? ?(Z|GMT|UTC|[+-]\d\d(:?\d\d)?)( \d{4})? *|[\d.]{10,}", re.IGNORECASE)
 
@@ -81,15 +77,6 @@ def is_ahead(value: Any, now: float, read: ordering.KeyParser = ordering.to_sort
     if key is None or key[0] != ordering.INSTANT or key[1] <= now * 10**9:
         return False
     return has_zone(value) or key[1] > (now + MAX_UTC_OFFSET) * 10**9
-
-
-def is_unix_time_ahead(value: Any, now: float) -> bool:
-    """Check whether a number is a time in the days after `now`, as seconds or milliseconds since 1970."""
-    key = ordering.to_sort_key(value)
-    if key is None or key[0] != ordering.NUMBER:
-        return False
-    latest = now + MAX_UNIX_TIME_AHEAD
-    return bool(now < key[1] <= latest or now * 1000 < key[1] <= latest * 1000)
 
 
 def find_present_value(values: list[Any], now: float) -> Any:
