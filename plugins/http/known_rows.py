@@ -214,7 +214,10 @@ class KnownRows:
 
     def step_back(self, bound: Any) -> Any:
         """Return the value for `{since}` that makes the API send the rows at `bound`."""
-        if not (self.steps_back and self._has_earlier_value(bound)):
+        # No row need lie at the start of the overlap, so no page shows whether the API would leave such a row out.
+        has_seconds = _is_time(bound) and (ordering.get_domain(bound) == NUMBER or has_time_of_day(bound))
+        starts_overlap = has_seconds and self._noted is not None and self._selection.since != self._since.value
+        if not ((self.steps_back or starts_overlap) and self._has_earlier_value(bound)):
             return bound
         earlier = _move_back(bound, 1) if _is_time(bound) else bound - 1
         return bound if is_below(earlier, self._since.start) else earlier

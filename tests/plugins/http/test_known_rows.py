@@ -71,7 +71,8 @@ async def test_the_overlap_is_read_until_it_has_settled(runs: Runs) -> None:
     runs.sink = "table"
     runs.rows = [{"id": 1, "at": AT(7)}, {"id": 2, "at": AT(9)}]
     await runs.run()
-    for seconds, bound in ((299, AT(4)), (2, AT(4)), (0, AT(9))):
+    low = "2023-05-01T09:03:59Z"  # a second before the overlap
+    for seconds, bound in ((299, low), (2, low), (0, AT(9))):
         runs.now += seconds
         assert await runs.run() == []
         assert runs.list_bounds() == [bound]
@@ -208,3 +209,18 @@ async def test_a_local_time_in_the_future_hides_no_row(runs: Runs, sink: str, zo
     await runs.run()
     add_row(-60)
     assert runs.rows[2] in await runs.run()
+
+
+@pytest.mark.parametrize("excludes_since", [False, True])
+@pytest.mark.parametrize("spelling", ["timestamp", "milliseconds"])
+async def test_a_row_that_is_exactly_five_minutes_late_arrives(runs: Runs, spelling: str, excludes_since: bool) -> None:
+    spell = SPELLINGS[spelling]
+    runs.sink = "table"
+    runs.excludes_since = excludes_since
+    runs.rows = [{"id": 1, "at": spell(0)}, {"id": 2, "at": spell(9)}]
+    await runs.run()
+    assert await runs.run() == []
+
+    runs.rows.append({"id": 3, "at": spell(4)})
+    assert 3 in [row["id"] for row in await runs.run()]
+    assert await runs.run() == []
