@@ -49,6 +49,7 @@ NESTED_PAGES = _define_doubt("nested-pages", "a list within the answer of an API
 SHIFTED_PAGES = _define_doubt("shifted-pages", "rows have moved between the pages of an API while they were read")
 SHIFTED_PERIOD = _define_doubt("shifted-period", "an API seems to understand a period in another time zone")
 FUTURE_CURSOR = _define_doubt("future-cursor", "a cursor in the future would hide the rows up to that time")
+NEW_PARENT = _define_doubt("new-parent", "the older rows of a new parent in an API cannot be requested")
 ERROR_PAGE = _define_doubt("error-page", "a response with status 200 has no rows, and looks like an error")
 STRAY_ROW = _define_doubt(
     "stray-row", "the only row of a run looks like an error message, and not like the stored rows"

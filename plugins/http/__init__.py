@@ -37,6 +37,7 @@ Below them:
     run_memory  carries what an incremental run has learned to the next one
     known_rows  leaves out the rows at the cursor and below it that the sinks have
     known_parents finds the parents that no earlier run has read
+    row_samples recognises the rows of an only parent under another address
     request_times chooses the layout of `{since}`, and sends it early if the API's zone is unknown
     unix_times  tells a Unix time in the future from a large id
     range_zones doubts a range that the API seems to understand in another zone

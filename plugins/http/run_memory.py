@@ -14,7 +14,10 @@ import msgspec
 
 from collect_node._plugin.final_state import FINAL_STATE_KEY, KNOWN_ROWS_KEY
 from collect_node._plugin.notices import as_note
+from collect_node._plugin.outcomes import NEW_PARENT
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Batch, CollectContext, PluginContext, Since
+from collect_node.plurals import format_count
 from plugins.http.known_parents import MAX_PARENTS, KnownParents, NotedParents, list_parent_placeholders
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
 from plugins.http.options import HttpOptions
@@ -30,6 +33,14 @@ KEYS = (KNOWN_ROWS_KEY, STYLE_KEY, PARENTS_KEY)
 def select_entries(source_state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the entries of a source state that belong to this module."""
     return {key: source_state[key] for key in KEYS if source_state.get(key) is not None}
+
+
+def suggest_reading_again(plugin: PluginContext, since: Since) -> Rerun:
+    """Return the cheapest remedy that brings the rows below the cursor."""
+    refresh = plugin.refresh
+    if since.keyed and not refresh.is_whole:  # a single target cannot be reloaded
+        return Rerun("reload", refresh.task, at_site=refresh.at_site)
+    return refresh
 
 
 class RunMemory:
@@ -72,10 +83,9 @@ class RunMemory:
             return None
         # A digest would confirm a guess at a parent's key, which a row may have under either name.
         added = [field for field, text in self._options.add_fields.items() if find_placeholders(text).keys() & names]
-        if any(map(self._hasher.is_hidden, [*added, *(name.rpartition(".")[2] for name in names)])):
-            return None
+        is_hidden = any(map(self._hasher.is_hidden, [*added, *(name.rpartition(".")[2] for name in names)]))
         noted = msgspec.convert(self._stored.get(PARENTS_KEY), NotedParents | None)
-        return KnownParents(self._since, self._options, self._hasher, noted)
+        return KnownParents(self._since, self._options, self._hasher, noted, is_hidden=is_hidden)
 
     def start(self, selection: TimeFilter, began: float, progress: Mapping[str, Any]) -> None:
         """Begin to read. `began`: the start of the run. `progress`: the entries in the position that it resumes."""
@@ -83,7 +93,7 @@ class RunMemory:
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
         if self.parents and PARENTS_KEY in progress:
-            self.parents.resume(*progress[PARENTS_KEY])
+            self.parents.resume(progress[PARENTS_KEY])
         if STYLE_KEY in progress:  # the pages so far belong to requests in this style
             self.style = self._next_style = msgspec.convert(progress[STYLE_KEY] or {}, TimeStyle)
 
@@ -111,6 +121,8 @@ class RunMemory:
         # A page may wait for later ones, so its parents are fixed now.
         if "done" not in batch.end:
             batch.end["chosen"].append({PARENTS_KEY: self.parents.encode_progress()} if self.parents else {})
+        elif self.parents and (count := self.parents.count_unread_parents()):
+            self._report_unread_parents(count)
 
         for page in self.rows.select_rows(batch, is_last="done" in batch.end):
             is_last = "done" in page.end
@@ -123,6 +135,14 @@ class RunMemory:
             elif changed := self._select_changes(entries):
                 page.end = {**page.end, FINAL_STATE_KEY: changed}
             yield page
+
+    def _report_unread_parents(self, count: int) -> None:
+        problem = (
+            f"the list has {format_count(count, 'new parent')}, whose older rows may be missing. The task hides the "
+            "key of the parents, and has had no mask_key with which to remember them"
+        )
+        rerun = suggest_reading_again(self._plugin, self._since)
+        self._plugin.report(NEW_PARENT.attach(problem, ("give the transform a mask_key, and ", rerun)))
 
     def _select_changes(self, entries: dict[str, Any]) -> dict[str, Any]:
         if self.parents:

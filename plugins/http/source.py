@@ -28,7 +28,6 @@ from collect_node._plugin.evolution import transpose_records
 from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import FUTURE_CURSOR, MISSING_PAGES
-from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -59,7 +58,7 @@ from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import ASK_FOR_LESS, PageState
 from plugins.http.range_zones import find_shifted_period, list_zone_notes
-from plugins.http.run_memory import RunMemory, select_entries
+from plugins.http.run_memory import RunMemory, select_entries, suggest_reading_again
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
@@ -302,9 +301,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
         if is_start or not (is_ahead(since.value, limit) or selection.unix_times.is_ahead(since.value, limit)):
             return
 
-        remedy = self.context.refresh
-        if since.keyed and not remedy.is_whole:  # a single target cannot be reloaded
-            remedy = Rerun("reload", remedy.task, at_site=remedy.at_site)
+        remedy = suggest_reading_again(self.context, since)
         problem = f"the cursor of {since.field!r} lies ahead of the API's clock, and hides the rows up to that time"
         self.context.report(FUTURE_CURSOR.attach(problem, ("to copy them, ", remedy)))
 
@@ -324,12 +321,17 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
         """Yield the pages from `position` on. Begin again if the first ones show that `{since}` must be another."""
         may_begin_again = "since" in self._placeholders and not position and self._levels.is_read_only
         is_first_page = True
+        parents = self._memory.parents if self._memory else None
         start: PageState | None = position
         while start is not None:
             async with contextlib.aclosing(self._read_batches(selection, start)) as batches:
                 start = None
                 async for batch in batches:
-                    if self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
+                    if parents and parents.is_on_trial:
+                        if not parents.end_trial(batch.records, is_last=batch.end is DONE):
+                            continue
+                        start = {}
+                    elif self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
                         start = {}
                     elif self._memory and may_begin_again and is_first_page:
                         is_first_page = False
@@ -421,7 +423,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
             batch.records = [{**record, **more} for record in batch.records]
         selection.filter_batch(batch, own_start=values.get(OWN_START))
         if self._memory and self._memory.parents:
-            self._memory.parents.note_parent(values)
+            self._memory.parents.note_parent(values, batch.records, selection)
         batch.dropped = [*batch.dropped, *self._levels.dropped]
         self._levels.dropped.clear()
 

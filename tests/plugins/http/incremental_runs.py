@@ -37,6 +37,8 @@ class Runs:
         self.sink = "append"
         self.key = ["id"]
         self.has_lag = False
+        self.hidden: set[str] = set()
+        self.mask_key = ""
         self.start: Any = None
         self.now = NOW
         self.cursor: Any = None
@@ -94,7 +96,12 @@ class Runs:
         )
         paging = {"records": "items", "next": "next"} if self.has_links else {}
         source = await self.api.make_source(**{"params": {"since": "{since}"}, **paging, **self.options})
-        internal = msgspec.structs.replace(source.context.internal, task_key=self.key)
+        internal = msgspec.structs.replace(
+            source.context.internal,
+            task_key=self.key,
+            hides_field=lambda _, name: name in self.hidden,
+            read_mask_key=lambda: self.mask_key,
+        )
         source.context = msgspec.structs.replace(source.context, clock=lambda: self.now, internal=internal)
         request = CollectRequest(task="t", run="r", mode="incremental", since=since, source_state=self.state)
         context = CollectContext(request=request, shard=ShardPlan(key="0"), resume=resume)

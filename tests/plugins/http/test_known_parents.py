@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import Record
+from collect_node.plugin import Permanent, Record
 from plugins.http import known_parents
 from tests.plugins.http.incremental_runs import Runs
 from tests.plugins.http_server import serve_api
@@ -112,3 +112,64 @@ async def test_an_empty_first_page_keeps_the_notes_of_local_times(runs: Runs) ->
     for _ in range(3):
         await runs.run()
     assert runs.stored == runs.rows
+
+
+@pytest.mark.parametrize("interrupts_after", [None, 1])
+@pytest.mark.parametrize("window", [None, "90d"])
+@pytest.mark.parametrize("sink", ["append", "table"])
+async def test_a_parent_that_replaces_the_only_one_gives_its_older_rows(
+    runs: Runs, sink: str, window: str | None, interrupts_after: int | None
+) -> None:
+    runs.sink = sink
+    runs.start = "2023-01-01T00:00:00Z"
+    if window:
+        runs.options["window"] = window
+        runs.options["params"]["until"] = "{until}"
+    for name, month in (("a", 7), ("b", 1), ("c", 3)):
+        runs.parents = []
+        add_parent(runs, name, month)
+        await runs.run(interrupts_after=interrupts_after)
+        assert list_ids(runs.stored) == list_ids(runs.rows)
+    assert await runs.run() == []
+
+
+@pytest.mark.parametrize("change", ["oldest rows dropped", "newest rows edited"])
+async def test_a_token_is_recognised_once_although_its_rows_change(runs: Runs, change: str) -> None:
+    runs.page_size = 25
+    runs.options["add_fields"] = {"export": "{parent.id}"}
+    runs.rows = [{"id": number, "of": "a", "at": f"2023-01-01T10:{number:02}:00Z"} for number in range(60)]
+    runs.parents = [{"id": 0}]
+    await runs.run()
+
+    edited = [row | {"at": "2023-02-01T10:00:00Z"} for row in runs.rows[30:]] if "edited" in change else []
+    runs.rows = [*runs.rows[:30], *edited] if edited else runs.rows[30:]
+    runs.parents = [{"id": 1}]
+    assert list_ids(await runs.run()) == list_ids(edited)
+
+    runs.parents = [{"id": 2}]
+    assert await runs.run() == []
+    assert all(request.query.get("since") for request in runs.api.requests if request.path != "/parents")
+
+
+@pytest.mark.parametrize("interrupts_after", [None, 1])
+async def test_a_new_parent_with_a_hidden_key_stops_the_run(runs: Runs, interrupts_after: int | None) -> None:
+    runs.hidden = {"id"}
+    add_parent(runs, "a", 7)
+    add_parent(runs, "b", 6)
+    await runs.run()
+    assert await runs.run(interrupts_after=interrupts_after) == []
+    assert runs.state["known parents"] == {"count": 2}
+
+    add_parent(runs, "c", 1)
+    for runs.mask_key in ("", "secret"):  # the key alone does not bring the rows
+        with pytest.raises(Permanent, match=r"1 new parent.*mask_key.*new-parent"):
+            await runs.run(interrupts_after=interrupts_after)
+
+
+async def test_with_a_mask_key_a_hidden_parent_gives_its_older_rows(runs: Runs) -> None:
+    runs.hidden = {"id"}
+    runs.mask_key = "secret"
+    for name, month in (("a", 7), ("b", 1)):
+        add_parent(runs, name, month)
+        await runs.run()
+    assert list_ids(runs.stored) == list_ids(runs.rows)
