@@ -62,7 +62,8 @@ class CappedAnswer:
     def select_new_rows(self, page: ApiPage) -> Sequence[Record]:
         """Note the rows of a page, and return those that no earlier answer has had."""
         restart = self._restart
-        is_only_page = not (self._count or self._is_resumed or page.next or page.cutoff or page.may_be_cut)
+        may_have_rest = page.next or page.cutoff or page.may_be_cut or page.fills_limit
+        is_only_page = not (self._count or self._is_resumed or may_have_rest)
         if is_only_page and restart is None:
             return page.records
 
@@ -106,8 +107,13 @@ class CappedAnswer:
     def has_reached_cursor(self) -> bool:
         """Check whether the rows descend, and the last one is older than the cursor."""
         keys = self._list_keys()
-        is_descending = len(set(keys)) > 1 and keys == sorted(keys, reverse=True)
-        return is_descending and self._selection.is_below_cursor(keys[-1])
+        return _is_descending(keys) and self._selection.is_below_cursor(keys[-1])
+
+    def ends_above(self, cursor: Any) -> bool:
+        """Check whether the rows descend, and end before they reach the row from which this cursor has come."""
+        keys = self._list_keys()
+        bound = self._selection.read_bound(cursor)
+        return _is_descending(keys) and bound is not None and bool(keys[-1] > bound)
 
     def plan_restart(self, missing: int) -> Restart | None:
         """Return the request that continues the answer; None if its rows do not ascend, or do not advance."""
@@ -132,6 +138,10 @@ class CappedAnswer:
         """Return the sort keys of the recent rows; `[]` if one of them has no usable value."""
         keys = [self._selection.read_key(value) for value, _ in self._recent]
         return [] if None in keys else keys
+
+
+def _is_descending(keys: list[Any]) -> bool:
+    return len(set(keys)) > 1 and keys == sorted(keys, reverse=True)
 
 
 def _digest_identity(identity: bytes) -> str:

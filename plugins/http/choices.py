@@ -6,6 +6,9 @@ page, and holds for the rest of the run: for later parents and windows and, thro
 A list of a usual page size that says nothing of further pages may be complete, or cut off. If no request tells which,
 that is a note and not a doubt, because most such lists are complete.
 
+A request such as `limit=10` may mean ten rows in all. If a trial finds further rows, that is a doubt, because only the
+user knows. But a request with `{since}` asks for all rows of a period, so its pages are followed.
+
 A POST is sent again only if its response has a token for further rows, which shows that it is a search.
 """
 
@@ -93,6 +96,7 @@ class Choices:
         self._caveat = ""
         """The note on a page that looks cut off, although no way to a second one was found."""
         self.advice = ""
+        self._is_limit_stated = False
         self.set_options({})
 
     def set_options(self, options: dict[str, Any]) -> None:
@@ -127,6 +131,11 @@ class Choices:
         elif self._caveat and with_caveats:
             labels.append(self._caveat)
         return labels
+
+    @property
+    def has_filled_limit(self) -> bool:
+        """Whether the only page has just the rows that its request asks for, and no way to others was found."""
+        return bool(self._caveat) and self._is_limit_stated
 
     def drop_caveat(self) -> bool:
         """Forget that the size of the only page may be a limit of the API, and return whether it may."""
@@ -227,16 +236,15 @@ class Choices:
 
     def _note_full_page(self, first: Sample) -> None:
         response, content = first
-        if asks_for_count(response, content.count):
-            return
-
+        self._is_limit_stated = asks_for_count(response, content.count)
         if is_graphql_request(response.request):
             remedy = "ask for its pageInfo"
         else:
             place = "body" if isinstance(self._stated.body, dict) else "params"
             remedy = f'set {place}.NAME to {_PAGING_VALUES}, or to "{{cursor}}" with the path of a token in next'
+        cause = "are all that the request asks for" if self._is_limit_stated else "may be a limit of the API"
         self._caveat = (
-            f"pages: found only one, but its {content.count:,} rows may be a limit of the API "
+            f"pages: found only one, but its {content.count:,} rows {cause} "
             f'(if it has more, {remedy}, otherwise set next = "")'
         )
 
@@ -291,7 +299,8 @@ class Choices:
         # An empty or a first token in the request, as in `cursor=*`, is how some APIs are asked to begin.
         is_number_stated = proof.convention.kind != "token" and proof.convention.parameter in response.request.url.query
         is_page_stated = is_number_stated or (asks_for_one_page(response) and not proof.convention.first_token)
-        is_count_stated = hint is None and asks_for_count(response, content.count)
+        wants_period = "since" in self._stated.placeholders
+        is_count_stated = hint is None and asks_for_count(response, content.count) and not wants_period
         if not is_page_stated and not is_count_stated:
             self.set_options(self.options | options)
             return proof.second.response
@@ -299,9 +308,9 @@ class Choices:
         self.advice = format_options(options)
         if hint is None:  # otherwise the paginator reports it
             self._report(
-                as_warning(
-                    f"the API has more than the {content.count:,} rows that the request asks for; to read all, set "
-                    f'{self.advice}. If these are enough, set next = ""'
+                MISSING_PAGES.attach(
+                    f"{response.request}: the API has more than the {content.count:,} rows that the request asks for",
+                    f'to read all, set {self.advice}. If these are enough, set next = ""',
                 )
             )
         return None

@@ -28,7 +28,7 @@ from plugins.http.body import USE_CRAWL, WEB_PAGE
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
-from plugins.http.conventions import Convention, asks_for_one_page
+from plugins.http.conventions import Convention, asks_for_count, asks_for_one_page
 from plugins.http.empty_pages import EmptyPages
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
@@ -70,6 +70,7 @@ class ApiPage(msgspec.Struct):
         is_numbered: Whether it was requested by a number or an offset, so that a change of the list moves its rows.
         can_reread: Whether its request only reads.
         may_be_cut: Whether it is the only page for `{since}`, and its size may be a limit of the API.
+        fills_limit: Whether it is the only page, and has just the rows that a parameter such as `limit` asks for.
 
     """
 
@@ -86,6 +87,7 @@ class ApiPage(msgspec.Struct):
     is_numbered: bool = False
     can_reread: bool = False
     may_be_cut: bool = False
+    fills_limit: bool = False
 
     @property
     def items(self) -> list[Any]:
@@ -182,14 +184,17 @@ class EndpointReader:
 
         second = None
         may_be_cut = False
+        fills_limit = False
         if not state and not self._page_end:
             may_probe = self._is_read_only and self._is_at_home(response.request.url)
             probe = functools.partial(self._probe, values) if may_probe else None
             second = await choices.choose_paging(Sample(response, content), probe)
+            fills_limit = choices.has_filled_limit and asks_for_count(response, content.count)
             if values.get("since") is not None:  # the next run asks for the rest
                 may_be_cut = choices.drop_caveat()
         page = self._build_page(state, values, Sample(response, content))
         page.may_be_cut = may_be_cut
+        page.fills_limit = fills_limit
         page.next_response = second
         if not response.has_undecodable_lines:
             self.encodings.add_text(response.text, describe_url(response.request.url))

@@ -48,8 +48,9 @@ class RunMemory:
 
     Attributes:
         context: The context of the shard, with the bound from which the run really reads.
+        cursor: The highest value that an earlier run has read; None if there is none.
         rows: The rows that the sinks have. It exists after `start`.
-        parents: The parents that have been read; None if the source has no list of them, or must not note it.
+        parents: The parents that have been read; None if the source has no list of them.
         style: How `{since}` is sent.
 
     """
@@ -61,6 +62,7 @@ class RunMemory:
         assert request.since is not None
         self._plugin = plugin
         self._since = request.since
+        self.cursor = None if request.since.value == request.since.start else request.since.value
         self._options = options
         # One of several endpoints has a plan, and only that gets the source state.
         self._stored: Mapping[str, Any] = context.shard.start or request.source_state

@@ -404,6 +404,12 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, HandlesFutureTimes, Checks
     def _continue_cut_answer(self, page: ApiPage, answer: CappedAnswer | None) -> PageState | None:
         """Return the position of the request for the rows that an API has cut off, if any. Raises Doubt without one."""
         can_ask_again = "since" in self._placeholders and self._levels.is_read_only
+        if page.cutoff is None and page.fills_limit and answer and self._memory and can_ask_again:
+            if answer.ends_above(self._memory.cursor):
+                problem = f"the API has sent only the {len(page.records):,} newest rows, which do not reach the cursor"
+                self.context.report(MISSING_PAGES.attach(problem, "raise the request's limit, or state the pagination"))
+            restart = answer.plan_restart(0)
+            return {RESTART_KEY: msgspec.to_builtins(restart)} if restart else None
         if page.cutoff is None:
             # The next run would ask for the rest of a full page. But it would get the same rows below the cursor.
             is_stuck = page.may_be_cut and self._memory is not None and self._memory.rows.ends_at_cursor(page.records)

@@ -149,9 +149,26 @@ async def test_what_the_task_states_wins(api: FakeApi) -> None:
     assert list_rows(await api.collect_batches(params={"page": 2})) == server.rows[10:20]
     assert len(api.requests) == 2
 
-    assert list_rows(await api.collect_batches(params={"limit": 10})) == server.rows[:10]
-    (warning,) = api.warnings
-    assert list_rows(await api.collect_batches(**parse_advice(warning))) == server.rows
+    with pytest.raises(Permanent, match=r'more than the 10 rows.*next = "".*missing-pages') as doubt:
+        await api.collect_batches(params={"limit": 10})
+    advice = parse_advice(str(doubt.value).partition(". If these")[0])
+    assert list_rows(await api.collect_batches(**advice)) == server.rows
+    assert list_rows(await api.collect_batches(params={"limit": 10}, next="")) == server.rows[:10]
+    assert not api.warnings
+
+
+async def test_a_stated_limit_without_further_rows_stops_nothing(api: FakeApi) -> None:
+    api.handler = Server(PAGINGS["page, no hint"], "bare", 10).answer
+    assert await collect_notes(api, params={"limit": 10}) == ""
+    api.handler = respond_with(lambda: web.json_response([{"id": number} for number in range(7)]))
+    assert "7 rows are all that the request asks for" in await collect_notes(api, params={"limit": 7})
+    assert not api.warnings
+
+
+async def test_a_limit_for_a_period_is_the_size_of_its_pages(api: FakeApi) -> None:
+    server = Server(PAGINGS["page, no hint"])
+    api.handler = server.answer
+    assert list_rows(await api.collect_batches(params={"limit": 10, "since": "{since}"})) == server.rows
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from collect_node.plugin import Permanent
 from plugins.http import known_rows
 from tests.plugins.http.incremental_runs import Runs
 from tests.plugins.http_server import serve_api
@@ -224,3 +225,29 @@ async def test_a_row_that_is_exactly_five_minutes_late_arrives(runs: Runs, spell
     runs.rows.append({"id": 3, "at": spell(4)})
     assert 3 in [row["id"] for row in await runs.run()]
     assert await runs.run() == []
+
+
+@pytest.mark.parametrize("excludes_since", [False, True])
+@pytest.mark.parametrize("sink", ["append", "table"])
+async def test_a_stated_limit_without_pages_cuts_no_rows_off(runs: Runs, sink: str, excludes_since: bool) -> None:
+    runs.sink = sink
+    runs.excludes_since = excludes_since
+    runs.has_links = False
+    runs.options["params"] = {"since": "{since}", "limit": runs.page_size}
+    for added in (3, 8, 0, 1):
+        runs.rows += [{"id": step, "at": AT(step)} for step in range(len(runs.rows), len(runs.rows) + added)]
+        await runs.run()
+        assert runs.stored == runs.rows
+
+
+async def test_the_newest_rows_within_a_stated_limit_must_reach_the_cursor(runs: Runs) -> None:
+    runs.descends = True
+    runs.has_links = False
+    runs.options["params"] = {"since": "{since}", "limit": runs.page_size}
+    for steps in ([0], [1, 2]):
+        runs.rows += [{"id": step, "at": AT(step)} for step in steps]
+        assert len(await runs.run()) == len(steps)
+
+    runs.rows += [{"id": step, "at": AT(step)} for step in range(3, 7)]
+    with pytest.raises(Permanent, match=r"only the 3 newest rows.*missing-pages"):
+        await runs.run()
