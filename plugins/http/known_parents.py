@@ -121,8 +121,7 @@ class KnownParents:
 
     def resume(self, progress: Sequence[Any] = ()) -> None:
         """Continue from the result of `encode_progress`, or without it from the beginning."""
-        defaults = ("", False, self._is_replaced, "")
-        read, have_recurred, self._is_replaced, self._resumed_sample = [*progress, *defaults[len(progress) :]]
+        read, have_recurred, self._is_replaced, self._resumed_sample = progress or ("", False, self._is_replaced, "")
         self._sample.clear()
         self._has_met_parents = bool(read)
         self._read_text = read

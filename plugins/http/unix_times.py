@@ -76,7 +76,7 @@ class UnixTimes:
             units = ordering.guess_units_per_second(number) or self._units
             return units is not None and number > now * units
         latest = now + MAX_AHEAD_WITHOUT_EVIDENCE
-        return now < number <= latest or now * 1000 < number <= latest * 1000
+        return bool(now < number <= latest or now * 1000 < number <= latest * 1000)
 
 
 def _read_number(value: Any) -> Any:
