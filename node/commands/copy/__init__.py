@@ -7,6 +7,7 @@ logins        the caller's passwords for a task file, and the prompt
 proxies       the proxy of a copy, from its name or its URL
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 job           a checked task, its state folder and its locks
+default_mode  makes a task file that reads a log of messages incremental
 files         local files: standard input and output, and the single file that a copy produces
 folders       recognises the folders that a copy has written
 workers       starts the first workers, while the node is imported

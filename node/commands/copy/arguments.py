@@ -189,6 +189,8 @@ class DraftTask:
     served: dict[str, str] = field(default_factory=dict)
     """The functions that the calling process serves, each with the folder of its socket."""
     has_default_name: bool = False
+    has_default_mode: bool = False
+    """The `mode` is not that of the task file; see `node.commands.copy.default_mode`."""
     secret_headers: Collection[str] = ()
     """The names of headers whose values are credentials, whatever these names suggest."""
     due: str | None = None

@@ -30,7 +30,7 @@ from node.commands.copy.overlaps import Overlap, OverlapGuard
 from node.commands.copy.rejections import recount_rejected_rows
 from node.commands.copy.report import ProgressBars
 from node.commands.copy.run_errors import find_error_code, find_fatal_error
-from node.commands.copy.safeguards import refuse_own_tables, refuse_unknown_columns
+from node.commands.copy.safeguards import refuse_other_default_mode, refuse_own_tables, refuse_unknown_columns
 from node.commands.copy.start_plan import CopyStart, plan_after_source_change, plan_copy_start
 from node.commands.copy.starter import RunStarter
 from node.commands.copy.state_folder import CallOutcome, decide_cleanup
@@ -142,6 +142,7 @@ class Copier:
             call.streams = await self._inspect_task(inspection)
 
         refuse_own_tables(call)
+        refuse_other_default_mode(call)
         call.node.keep_bookmarks(call.streams)
         recall_last_results(call)
         for sink in call.list_sinks():

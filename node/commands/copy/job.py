@@ -114,6 +114,7 @@ class CopyJob:
         is_embedded: The job is a step of another command, which reports the result.
         states_mode: The user has given a sink a mode or a key. The checked task omits a mode that is its default.
         is_named: The user has chosen the name of the task.
+        has_default_mode: See `DraftTask`.
         due_ms: The time for `{due}`, in Unix milliseconds; 0 if the task does not use that.
         due_schedule: The schedule of the task file, if `--due` has named one of its times.
     """
@@ -130,6 +131,7 @@ class CopyJob:
     is_embedded: bool = False
     states_mode: bool = False
     is_named: bool = False
+    has_default_mode: bool = False
     due_ms: int = 0
     due_schedule: str = ""
 
@@ -250,6 +252,7 @@ def prepare_jobs(
             channel=channel,
             states_mode=states_mode,
             is_named=is_named,
+            has_default_mode=draft.has_default_mode,
         )
         for task in _check_task(table, draft, config, registry)
     ]

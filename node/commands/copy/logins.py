@@ -25,7 +25,9 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
     They are found as for a URL on the command line, for example in `~/.pgpass` or `~/.aws/credentials`.
     Keeps the login of each URL in `draft.connections`, where a password from a prompt can replace it.
     """
-    completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file, due=draft.due)
+    completed = DraftTask(
+        table=copy.deepcopy(draft.table), file=draft.file, due=draft.due, has_default_mode=draft.has_default_mode
+    )
     completed.named = resolve_proxies(completed.table)
     endpoints = [("source", completed.table.get("source")), *(("sink", sink) for sink in list_sinks(completed.table))]
     for role, table in [*endpoints, ("source", get_list_source(completed.table))]:

@@ -10,6 +10,8 @@ from node.commands.copy.files import shorten_paths
 from node.commands.terminal.failures import FAILED, CommandError, format_json, sanitize_text
 
 JSON_REMEDY = """write it as JSON, such as --set 'transform=[{"plugin": "fields", "drop": ["note"]}]'"""
+HAS_FULL_COPY = "has-full-copy"
+"""The reason with which a job that is incremental only by default leaves its destination to a full one."""
 _ARGUMENTS = {
     "/source/url": "source", "/source/path": "source", "/sink/url": "sink", "/sink/path": "sink",
     "/source/table": "--table", "/source/query": "--query", "/sink/key": "--key", "/sink/table": "--sink-table",

@@ -1,8 +1,10 @@
 """Refusals and warnings about a whole copy, which do not change where its tables start."""
 
 from node.base.systems import find_table_option
+from node.commands.copy import files
 from node.commands.copy.call import CopyCall
 from node.commands.copy.job import locate_endpoint
+from node.commands.copy.messages import HAS_FULL_COPY, CopyFailed
 from node.commands.copy.report import describe_sink
 from node.commands.terminal.failures import UsageError
 from node.spec.streams import bind_transform, list_all_transforms
@@ -17,6 +19,16 @@ def refuse_own_tables(call: CopyCall) -> None:
     for sink in call.list_sinks():
         if sink.table.get(option) in tables and locate_endpoint(sink.table) == locate_endpoint(source):
             raise UsageError(f"sink: the source reads {describe_sink(sink.table)}; choose another table")
+
+
+def refuse_other_default_mode(call: CopyCall) -> None:
+    """Raise CopyFailed if a job is incremental only by default, and full runs have written its destination."""
+    has_offsets = call.node.find_task() is not None or any(stream.saved for stream in call.streams)
+    if not call.job.has_default_mode or has_offsets:
+        return
+    has_file = any(files.has_rows(destination) for _, destination in call.job.list_single_files())
+    if has_file or any(sink.content.has_records and not sink.content.is_foreign for sink in call.list_sinks()):
+        raise CopyFailed("the copy has begun in the mode full", HAS_FULL_COPY)
 
 
 def refuse_unknown_columns(call: CopyCall) -> None:

@@ -44,6 +44,7 @@ from node.commands.copy.logins import add_logins, ask_for_password
 from node.commands.copy.messages import (
     ARGUMENT_WORDING,
     COMMAND_WORDING,
+    HAS_FULL_COPY,
     PYTHON_WORDING,
     STREAM_WORDING,
     CopyFailed,
@@ -340,11 +341,27 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
     failures = []
     for draft, job, registry in jobs:  # as in a mesh, a sink that fails does not hold up the others
         try:
-            _run_file_job(draft, job, registry, options, result)
+            _run_in_default_mode(draft, job, registry, options, result)
         except CopyFailed as error:
             failures.append(error if len(jobs) == 1 else CopyFailed(f"{job.task.name}: {error}", error.reason))
     if failures:
         raise CopyFailed("\n".join(map(str, failures)), failures[0].reason, failures[0].code, fault=failures[0].fault)
+
+
+def _run_in_default_mode(
+    draft: DraftTask, job: CopyJob, registry: Registry, options: CopyOptions, result: CopyResult
+) -> None:
+    """Run one job of a task file. If it reads a log of messages and states no mode, prefer an incremental one."""
+    from node.commands.copy.default_mode import KEPT_MODE_WARNING, prepare_incremental_job  # only for task files
+
+    if incremental := prepare_incremental_job(draft, job, registry):
+        try:
+            return _run_file_job(*incremental, registry, options, result)
+        except CopyFailed as error:
+            if error.reason != HAS_FULL_COPY:
+                raise
+        result.warnings.append(KEPT_MODE_WARNING)
+    return _run_file_job(draft, job, registry, options, result)
 
 
 def _run_file_job(draft: DraftTask, job: CopyJob, registry: Registry, options: CopyOptions, result: CopyResult) -> None:

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import re
+import shutil
 import sqlite3
 import tomllib
 from pathlib import Path
@@ -62,6 +63,26 @@ def test_each_call_adds_the_new_messages_and_a_gap_is_reported_until_it_is_dismi
     assert "--yes" in run_copy(topic.url, "lake/", "--full-refresh").stderr
     files = f"read_parquet('lake/{topic.name}/*.parquet', union_by_name = true)"
     assert query_duckdb(f"SELECT id FROM {files} ORDER BY id") == [(n,) for n in [*range(6001), 6003, 6004]]
+
+
+@pytest.mark.parametrize("sink", ['plugin = "sqlite", path = "o.db", table = "t"', 'plugin = "csv", path = "o.csv"'])
+@pytest.mark.parametrize(("first", "ids"), [((), [0, 1, 2]), (("--set", "mode=full"), [1, 2])], ids=["new", "full"])
+def test_a_task_file_without_a_mode_keeps_expired_messages_unless_it_has_begun_in_full(
+    kafka: str, sink: str, first: tuple[str, ...], ids: list[int]
+) -> None:
+    topic = ScratchTopic(kafka)
+    topic.send(make_rows(0, 2))
+    Path("task.toml").write_text(f'source = {{ plugin = "kafka", url = "{topic.url}" }}\nsink = {{ {sink} }}')
+    assert read_result("task.toml", *first).warnings == []
+
+    topic.send(make_rows(2, 3))
+    topic.expire(0, 1)
+    if "sqlite" in sink:
+        shutil.rmtree(Path.home())  # as in a new container
+    warnings = read_result("task.toml").warnings
+    assert ["has begun in the mode full" in text for text in warnings] == ([True] if first else [])
+    stored = read_ids("o.db", "t") if "sqlite" in sink else [row[0] for row in query_duckdb("SELECT id FROM 'o.csv'")]
+    assert stored == ids
 
 
 def test_only_unread_messages_of_several_topics_make_a_copy_partial(kafka: str) -> None:
