@@ -22,6 +22,7 @@ start_plan    joins its answers into the start of one run, and words their reaso
 twins         lets the nightly and the weekly form of an upsert share a name
 destinations  describes the destinations to `decide_write`, and words its questions
 confirmation  asks these questions, and takes over what the run replaces
+loaded_days   finds out whether a call would append a day again
 starter       writes the commands that start the run
 run_errors    the errors that end a command at once, and those that the next call repairs
 overlaps      gives way to another call of the same job

@@ -34,6 +34,8 @@ class WriteConfirmation:
     async def confirm_start(self, start: CopyStart) -> None:
         """Raise UsageError or CopyFailed unless the run may begin in this way."""
         self._call.result.warnings += start.warnings
+        if start.action not in (StartAction.RESUME, StartAction.START_OVER):
+            self.confirm_repeated_day()
         decisions = await self.confirm_writes(replaces=start.action is StartAction.START_OVER, obstacle=start.obstacle)
         reads_again = start.restores or start.action in (StartAction.RELOAD, StartAction.START_OVER)
         if reads_again and Decision.RELOAD in decisions:
@@ -84,6 +86,16 @@ class WriteConfirmation:
         if not only and any(sink.content.is_foreign for sink in replaced):
             await self._call.change_sinks(TakeOverJob(keeps_rows=not replaces))
         return decisions
+
+    def confirm_repeated_day(self) -> None:
+        """Ask before a run appends a day that the sinks already have."""
+        confirm = self._call.options.confirm
+        if not (confirm and self._call.job.due_ms):
+            return
+        from node.commands.copy.loaded_days import list_repeated_day  # most copies start faster without it
+
+        if losses := list_repeated_day(self._call):
+            confirm(losses, False)
 
     def _confirm_history_loss(self) -> None:
         """Ask before a reload removes what `on_delete` has kept; see `node.spec.kept_history`."""

@@ -43,6 +43,8 @@ class TargetCopier(Copier):
             is_own = bool(sink.identity and sink.identity.request == self._call.node.request)
             sink.has_cursor = self._call.is_incremental and is_own
         obsolete = await self._settle_leftovers() if self._call.options.merged_tables else []
+        if not self._call.options.full_refresh:
+            self._confirmation.confirm_repeated_day()
         await self._confirmation.confirm_writes(replaces=self._call.options.full_refresh)
 
         is_first_copy = not any(sink.content.has_records for sink in self._call.list_sinks())

@@ -39,8 +39,7 @@ def list_repeats(reader: TaskReader, spec: TaskSpec, times: Sequence[int]) -> li
     day_key = build_day_key(spec)
     known = set(map(day_key, [*stored, *list_pending_times(task)]))
     if repeated := [format_due_argument(due_ms, spec) for due_ms in times if day_key(due_ms) in known]:
-        reason = f"already has a run for {abbreviate_names(repeated)}, whose rows would be there twice"
-        return [_build_loss(reason, "leave these out")]
+        return [describe_repeated_days(repeated)]
 
     # A run by hand at one o'clock, for example, reads the same day as the scheduled run at half past two.
     if spec.is_periodic:
@@ -49,6 +48,12 @@ def list_repeats(reader: TaskReader, spec: TaskSpec, times: Sequence[int]) -> li
             reason = f"its scheduled run at {format_due_time(next_ms, spec.timezone)} would add the same rows again"
             return [_build_loss(reason, "wait for that run")]
     return []
+
+
+def describe_repeated_days(days: Sequence[str]) -> Loss:
+    """Describe the effect of appending these days again. They are written as for `--due`."""
+    reason = f"already has a run for {abbreviate_names(days)}, whose rows would be there twice"
+    return _build_loss(reason, "leave these out")
 
 
 def _build_loss(reason: str, alternative: str) -> Loss:

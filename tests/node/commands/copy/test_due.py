@@ -35,6 +35,35 @@ def test_a_day_that_runs_twice_is_there_once_and_nothing_is_asked(
     assert query_sqlite(Path("out.db"), "SELECT id, day FROM orders ORDER BY id") == list(enumerate(DAYS))
 
 
+def test_an_append_asks_before_it_repeats_a_day() -> None:
+    command = (*FILES, "out.db", "--write-mode", "append", "--due")
+    for day in DAYS:
+        assert read_result(*command, day).warnings == []
+    done = run_copy(*command, DAYS[0])
+    output = " ".join(done.stderr.split())
+    assert (done.returncode, f"has a run for {DAYS[0]}" in output, "--yes" in output) == (2, True, True), output
+    assert query_sqlite(Path("out.db"), "SELECT id FROM orders ORDER BY id") == [(0,), (1,)]
+
+    assert run_copy(*command, DAYS[0], "--yes").returncode == 0
+    assert query_sqlite(Path("out.db"), "SELECT id FROM orders ORDER BY id") == [(0,), (0,), (1,)]
+
+
+def test_an_append_asks_nothing_for_a_day_whose_rows_are_not_there() -> None:
+    command = (*FILES, "out.db", "--write-mode", "append", "--due")
+    read_result(*command, DAYS[0])
+    Path("out.db").unlink()
+    read_result(*command, DAYS[0])
+
+    Path(f"orders-{DAYS[1]}.csv").rename("late.csv")
+    assert run_copy(*command, DAYS[1]).returncode != 0
+    Path("late.csv").rename(f"orders-{DAYS[1]}.csv")
+    read_result(*command, DAYS[1])
+
+    assert run_copy(*command, DAYS[1], "--full-refresh", "--yes").returncode == 0
+    read_result(*command, DAYS[0])
+    assert query_sqlite(Path("out.db"), "SELECT id FROM orders ORDER BY id") == [(0,), (1,)]
+
+
 def test_a_task_file_takes_a_date() -> None:
     Path("orders.toml").write_text(
         """
