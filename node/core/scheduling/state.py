@@ -16,6 +16,7 @@ from node.core.protocol.effects import Effect, Notice
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.core.scheduling.eligibility import NodeInfoTable
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
+from node.core.scheduling.suspensions import Suspension
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
 from node.spec.rules import MIN_PAUSE_REPLICAS
 from sharding.ids import TaskId, format_task_ids
@@ -52,6 +53,8 @@ class SchedulerState:
     """Whether this is the private node of a command such as `collect copy`. It selects the `run_policy`."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
+    list_tenant_pauses: Callable[[str], Sequence[Suspension]] | None = None
+    """Lists the ended pauses of a tenant that the history of the mesh's settings still has. The node sets it."""
     count_voters: Callable[[str], int]
     """Counts the nodes that vote on the majority lease of a slot in a region. `Core` sets it."""
     request_upstream: Callable[[TaskKey], None] | None = None

@@ -1,6 +1,6 @@
 """Decides what to do next for each slot and task that this node stewards."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from collect_node._plugin.notices import Notices
 from collect_node.schema.spec import TaskSpec
@@ -39,6 +39,7 @@ from node.core.scheduling.run_start import (
 from node.core.scheduling.server_keys import map_source_servers
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.suspensions import Suspension
 from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
 from node.spec.diff_tasks import is_diff_task
 from node.spec.edits import apply_spec_changes
@@ -243,8 +244,9 @@ class Steward:
             return
 
         for number, task in enumerate(task for task in scheduler.tasks.values() if task.tenant in changed):
-            # No command records the pause of a tenant, so `list_suspensions` does not know it.
-            if task.tenant not in tenants and task.effective.spec.makes_up_periods:
+            # If the history has lost the start of the pause, all times up to now count as part of it.
+            has_resumed = task.tenant not in tenants and task.effective.spec.makes_up_periods
+            if has_resumed and not self._list_tenant_pauses(task):
                 task.seen_ms = scheduler.wall_ms - task.delay_ms
             task.desired = task.desired.apply_tenant_pause(is_tenant_paused=task.tenant in tenants)
             if task.leased_count:
@@ -254,6 +256,10 @@ class Steward:
         for (slot, name), groups in list(scheduler.bulk.items()):
             if groups[0].tenant in changed:
                 self._dirty_tasks.update(update_bulk_groups(scheduler, slot, name))
+
+    def _list_tenant_pauses(self, task: LiveTask) -> Sequence[Suspension]:
+        list_pauses = self.scheduler.list_tenant_pauses
+        return list_pauses(task.tenant) if list_pauses and task.effective.spec.makes_up_periods else ()
 
     def accept_handover(self, slots: Iterable[int]) -> None:
         """Claim the slots that their steward offers to this node."""
@@ -710,6 +716,7 @@ class Steward:
         if run is not None and not (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             self._restart_run_if_needed(task, run)
         if task.scheduled and not task.desired.paused:
+            task.tenant_pauses = self._list_tenant_pauses(task)
             task.queue_due_runs(self.scheduler.wall_ms, waited_since_ms=waited_since_ms)
         if (request := self.readiness.find_startable_run(task)) is not None:
             self._start_requested_run(task, request)

@@ -46,3 +46,16 @@ def list_suspensions(submitted: bytes, commands: Iterable[CommandFact]) -> list[
             suspensions.append(Suspension(start_ms, fact.at_ms))
             start_ms = None
     return suspensions
+
+
+def list_ended_pauses(changes: Iterable[tuple[int, bool]]) -> list[Suspension]:
+    """List the ended pauses of a tenant. Each change has its time, and says whether the tenant was then paused."""
+    pauses = []
+    start_ms = None
+    for at_ms, is_paused in changes:
+        if is_paused and start_ms is None:
+            start_ms = at_ms
+        elif not is_paused and start_ms is not None:
+            pauses.append(Suspension(start_ms, at_ms))
+            start_ms = None
+    return pauses

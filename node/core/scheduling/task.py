@@ -6,7 +6,7 @@ import heapq
 import itertools
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -136,6 +136,8 @@ class LiveTask:
     ended_runs: set[str] = field(default_factory=set)
     """Runs that this steward has ended, and whose end may not be in the ledger yet."""
     seen_ms: int = 0
+    tenant_pauses: Sequence[Suspension] = ()
+    """The ended pauses of the task's tenant. The steward sets them only if the task makes up its periods."""
     wake_at: float = 0.0
     woken_ms: int = 0
     """Since when the task waits in `SchedulerState.woken` for its turn; otherwise 0."""
@@ -774,7 +776,7 @@ class LiveTask:
         self.due_times[-1:] = [ms for ms in latest if ms <= self.seen_ms]
 
     def _iter_unsuspended_times(self, ms: int, until_ms: int) -> Iterator[int]:
-        suspensions = self.list_suspensions() if ms < self.desired.updated_ms else []
+        suspensions = self.list_suspensions() if ms < self.desired.updated_ms or self.tenant_pauses else []
         while (ms := self.find_next_scheduled_time(ms)) <= until_ms:
             if suspension := next((period for period in suspensions if period.covers(ms)), None):
                 ms = suspension.end_ms
@@ -784,7 +786,8 @@ class LiveTask:
     def list_suspensions(self) -> list[Suspension]:
         """List the periods of the schedule whose runs would have started while the task was suspended."""
         delay = self.delay_ms
-        periods = list_suspensions(self.effective.submitted, self.facts.commands)
+        periods = [*list_suspensions(self.effective.submitted, self.facts.commands), *self.tenant_pauses]
+        periods.sort(key=lambda period: period.end_ms)
         return [Suspension(period.start_ms - delay, period.end_ms - delay) for period in periods]
 
     def _is_still_due(self, ms: int) -> bool:

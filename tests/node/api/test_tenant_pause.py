@@ -41,6 +41,26 @@ async def test_a_tenant_is_paused_with_its_later_tasks_and_resumed_without_the_s
     assert (await wait_for_task(client, later.id)).state == "succeeded"
 
 
+@pytest.mark.costly
+async def test_the_time_of_an_ended_pause_outlasts_a_restart(tmp_path: Path) -> None:
+    """A task that loads days needs it, or it would make up the days of that pause."""
+    known = []
+    for actions in (("pause", "resume", "resume"), ()):
+        app = NodeApp(make_local_config(tmp_path, "first"))
+        await app.start()
+        try:
+            await wait_until_ready(app)
+            async with AsyncClient([app.url]) as client:
+                for action in actions:
+                    await client.control_tenant("default", action)
+            known.append(app.core.scheduler.list_tenant_pauses("default"))
+            assert app.core.scheduler.list_tenant_pauses("other") == []
+        finally:
+            await app.stop()
+    assert len(known[0]) == 1
+    assert known[1] == known[0]
+
+
 async def test_a_tenant_that_the_previous_version_paused_is_resumed(client: AsyncClient) -> None:
     task = await client.submit_task({**YEARLY, "tenant": "held-earlier"})
     await client.control_task(task.id, "pause")  # all that such a pause did

@@ -11,8 +11,10 @@ from node.base.calls import Call, handles
 from node.base.clock import read_boottime, read_wall_ms
 from node.base.problems import build_refusal
 from node.config.setting import PAUSED_TENANTS, TenantPause
+from node.core.scheduling.suspensions import Suspension, list_ended_pauses
 from node.core.task_view import TaskReader
 from node.replication_slots import SourceReleases
+from node.security.revisions import UNSET
 from node.service import ServiceHost
 from node.spec.diff_tasks import is_diff_task_name
 
@@ -44,7 +46,17 @@ class TenantPauses:
     def __init__(self, host: ServiceHost, releases: SourceReleases) -> None:
         self._host = host
         self._releases = releases
+        host.core.scheduler.list_tenant_pauses = self._list_ended_pauses
         host.settings.add_listener(PAUSED_TENANTS.prefix, self._apply_settings)
+
+    def _list_ended_pauses(self, tenant: str) -> list[Suspension]:
+        """Read the pauses from the history of the setting, so that a later steward knows them too."""
+        settings = self._host.settings
+        key = PAUSED_TENANTS.prefix + tenant
+        if key not in settings.current:
+            return []
+        revisions = (revision for revision in settings.applied if key in revision.edits)
+        return list_ended_pauses((revision.at_ms, revision.edits[key].value != UNSET) for revision in revisions)
 
     def _apply_settings(self) -> None:
         pauses = self._host.settings.get_all_values(PAUSED_TENANTS)

@@ -6,6 +6,7 @@ import pytest
 
 from node.core.scheduling import task as live_tasks
 from node.core.scheduling.due_times import list_paused_times
+from node.core.scheduling.suspensions import list_ended_pauses
 from node.core.user_facts import derive_run_id
 from tests.node.core.harness import CoreHarness, make_spec
 
@@ -111,6 +112,29 @@ def test_the_pause_of_a_tenant_is_not_made_up() -> None:
         harness.core.set_paused_tenants(tenants, harness.now, harness.wall)
         schedule.wait(2)
     assert schedule.finish_runs() == [3, 4]
+
+
+@pytest.mark.parametrize("restarts_during_pause", [False, True])
+def test_a_later_steward_skips_the_pause_of_a_tenant_but_not_the_outages_around_it(restarts_during_pause: bool) -> None:
+    schedule = Schedule(make_days_spec())
+    changes: list[tuple[int, bool]] = []
+
+    def restart(minutes: int, *, is_paused: bool) -> None:
+        harness = schedule.harness = schedule.harness.restart(after=60 * minutes)
+        harness.core.scheduler.list_tenant_pauses = lambda _: list_ended_pauses(changes)
+        harness.core.set_paused_tenants({"t": "ada"} if is_paused else {}, harness.now, harness.wall)
+        harness.set_members()
+
+    changes.append((schedule.harness.wall + 2 * MINUTE_MS, True))
+    restart(4, is_paused=True)
+    harness = schedule.harness
+    changes.append((harness.wall, False))
+    if restarts_during_pause:
+        harness.core.set_paused_tenants({}, harness.now, harness.wall)
+        schedule.wait(1)
+    else:
+        restart(1, is_paused=False)
+    assert schedule.finish_runs() == [1, 2, 5]
 
 
 def test_the_time_of_a_cancel_is_not_made_up() -> None:
