@@ -29,7 +29,7 @@ _COMPARED_CAUSES = (CHANGES_LOST, OTHER_WRITER, TABLE_STOPPED, WAITING, MAY_BE_T
 BELOW_CURSOR = "not above the cursor"
 OUTSIDE_RANGE = "outside of the range"
 UNFINISHED_LINE = "the last line has no end yet; the next run reads it"
-CHANGED_LATER = "changed after the run began, so a later run collects it"
+CHANGED_LATER = "dated after the start of the run, so a later run collects it"
 """These four are the values of `Dropped.reason` for a record that belongs to another run."""
 
 

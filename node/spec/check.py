@@ -24,6 +24,7 @@ import msgspec
 
 from collect_node._data.nesting import MAX_TASK_DEPTH, check_json_depth
 from collect_node._plugin.data import OutputFiles
+from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.traits import SinkTraits
 from collect_node._plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
@@ -591,11 +592,11 @@ def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, so
         return bool(table.get("key")) or (source_keys and table.get("mode", default) == "upsert")
 
     if spec.incremental is not None and spec.incremental.lag is not None and not all(map(has_key, spec.sink)):
+        add_key = Phrase("add-key", 'give each sink key = ["..."]')
         problems.add(
             "/incremental/lag",
             "lag reads recent rows again, so every sink needs a key to recognise them",
-            value=spec.incremental.lag,
-            remedy='give each sink key = ["..."], or leave out lag',
+            remedy=f"{add_key}, or leave out lag",
         )
 
 

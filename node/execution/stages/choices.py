@@ -10,6 +10,9 @@ from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.versions import ID_FIELDS
 from plugins.catalog.capabilities import ChoosesOptions
 
+MAX_COMPARED_IDS = 100_000
+"""If so many ids are unique, the field looks like a key. They take about 10 MB."""
+
 
 def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:
     """Return `[field]` if a field such as `id` is unique in `records`, and a sink without a key could upsert by it.
@@ -47,15 +50,32 @@ class ChoicesStage(Stage):
     In a command such as `collect copy`, it also proposes a key.
     """
 
-    _has_seen_records = False
+    _key: list[str] | None = None
+    """The result of `propose_key` for all rows so far; None before the first one."""
+    _ids: set[object]
     _reported_choices = ""
 
     async def apply(self, batch: Batch) -> Batch:
         self._reported_choices = report_choices(self.source.plugin, self.plugins.notices, self._reported_choices)
 
-        if batch.records and not self._has_seen_records:
-            self._has_seen_records = True
-            info = self.plugins.info
-            if self.plugins.process_host.policy.is_attended:  # a task gets the proposal from `collect try`
-                self.plugins.notices.add_note(PROPOSED_KEY, propose_key(info, batch.records))
+        # A task gets the proposal from `collect try`. A run from a cursor does not see the earlier ids.
+        if batch.records and self.plugins.process_host.policy.is_attended and self.plugins.info.job.cursor is None:
+            self._check_key(batch.records)
         return batch
+
+    def _check_key(self, records: Sequence[Record]) -> None:
+        if self._key is None:
+            self._key = propose_key(self.plugins.info, records)
+            self._ids = set()
+        if not self._key or len(self._ids) >= MAX_COMPARED_IDS:
+            return
+
+        expected = len(self._ids) + len(records)
+        values = (record.get(self._key[0]) for record in records)
+        self._ids.update(value for value in values if isinstance(value, int | str))
+        if len(self._ids) < expected:
+            self._key = []
+
+    def on_source_end(self) -> None:
+        if self._key:
+            self.plugins.notices.add_note(PROPOSED_KEY, self._key)

@@ -21,6 +21,7 @@ LINE = "rows: results; pages: page={page}; times: at"
 
 class Api(ThreadingHTTPServer):
     ids = range(7)
+    has_total = True
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -32,7 +33,8 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response_only(200)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
-        self.wfile.write(json.dumps({"total": len(rows), "results": rows[3 * page - 3 : 3 * page]}).encode())
+        total = {"total": len(rows)} if self.server.has_total else {}
+        self.wfile.write(json.dumps({**total, "results": rows[3 * page - 3 : 3 * page]}).encode())
 
 
 @pytest.fixture
@@ -78,3 +80,12 @@ def test_try_names_the_choices_and_proposes_a_key(api: Api) -> None:
 def test_a_task_is_saved_although_its_api_is_out_of_reach() -> None:
     assert "each run will choose" in collect("copy", "http://127.0.0.1:1/down", "down.db", "--save", "down.toml")
     assert "records" not in tomllib.loads(Path("down.toml").read_text())["source"]
+
+
+@pytest.mark.parametrize(("ids", "is_proposed"), [([*range(8)], True), ([*range(7), 1], False)])
+def test_a_key_is_proposed_only_if_no_page_repeats_an_id(api: Api, ids: list[int], is_proposed: bool) -> None:
+    api.ids = ids
+    api.has_total = False
+    url = f"http://127.0.0.1:{api.server_port}/t?page={{page}}"
+    result = read_result(url, f"keys{is_proposed}.db", "--set", "source.records=results")
+    assert (result.rows, any("looks like a key" in note for note in result.notes)) == (8, is_proposed)

@@ -56,6 +56,17 @@ def test_lag_keeps_the_spelling_of_the_api(api: Api, first: Any, late: Any, sent
     assert read_ids() == [1, 2]
 
 
+def test_lag_without_a_key_names_the_option_of_the_command(api: Api) -> None:
+    error = " ".join(copy(api.url, "--set", "incremental.lag=1h", mode="append", code=2).split())
+    assert "--set incremental.lag: lag reads" in error
+    assert "add --key, or leave out lag" in error
+
+
+def test_a_row_of_tomorrow_is_not_said_to_have_changed(api: Api) -> None:
+    api.rows = [{"id": 1, "at": f"{datetime.now(UTC) + timedelta(days=1):%FT%TZ}"}]
+    assert "1 left out: dated after the start of the run" in copy(api.url, mode="append", shows_notes=True)
+
+
 def test_start_and_windows_keep_the_spelling_of_a_local_time(api: Api) -> None:
     now = datetime.now(UTC) + timedelta(hours=9)
     times = [f"{now - timedelta(hours=hours):%Y-%m-%d %H:%M:%S}" for hours in range(50, -1, -1)]
