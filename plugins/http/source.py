@@ -28,7 +28,6 @@ from collect_node._plugin.evolution import transpose_records
 from collect_node._plugin.hosts import find_addresses
 from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import FUTURE_CURSOR, MISSING_PAGES
-from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -60,11 +59,11 @@ from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import ASK_FOR_LESS, PageState
 from plugins.http.range_zones import find_shifted_period, list_zone_notes
-from plugins.http.run_memory import RunMemory, select_entries
+from plugins.http.run_memory import RunMemory, select_entries, suggest_reading_again
 from plugins.http.selection import TimeFilter, format_timestamp
 from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
 from plugins.http.time_zone import ApiZone, is_local_time
-from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
+from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead
 
 DONE: PageState = {"done": True}
 OWN_START = "own start"
@@ -284,27 +283,29 @@ class HttpSource(
         server_filters = not self._placeholders.isdisjoint({"since", "until"})
         return TimeFilter(
             context,
-            self.options.formats,
+            self.options,
             self._zone,
             server_filters=server_filters,
             layout=layout,
             local_formats=self._local_formats,
+            now=self.context.clock(),
         )
 
     def _refuse_cursor_ahead(self, since: Since, selection: TimeFilter) -> None:
         """Doubt a cursor in the future. No run moves it there, but a stored one may be."""
+        if selection.unix_times.has_passed_future_time:
+            problem = f"{since.field!r} is a Unix time, and an earlier page has one that would hide the rows up to it"
+            self.context.report(FUTURE_CURSOR.attach(problem, f'set formats."{since.field}" to "epoch" or "epoch_ms"'))
         limit = (
             max(self._client.server_time or 0, self.context.clock()) + MAX_CLOCK_SKEW
         )  # a cache may give an old date
         if not selection.has_standard_layout:  # a local time in another layout becomes a cursor as if it were in UTC
             limit += MAX_UTC_OFFSET
         is_start = since.value == since.start  # the task is meant to wait for that time
-        if is_start or not (is_ahead(since.value, limit) or is_unix_time_ahead(since.value, limit)):
+        if is_start or not (is_ahead(since.value, limit) or selection.unix_times.is_ahead(since.value, limit)):
             return
 
-        remedy = self.context.refresh
-        if since.keyed and not remedy.is_whole:  # a single target cannot be reloaded
-            remedy = Rerun("reload", remedy.task, at_site=remedy.at_site)
+        remedy = suggest_reading_again(self.context, since)
         problem = f"the cursor of {since.field!r} lies ahead of the API's clock, and hides the rows up to that time"
         self.context.report(FUTURE_CURSOR.attach(problem, ("to copy them, ", remedy)))
 
@@ -324,12 +325,17 @@ class HttpSource(
         """Yield the pages from `position` on. Begin again if the first ones show that `{since}` must be another."""
         may_begin_again = "since" in self._placeholders and not position and self._levels.is_read_only
         is_first_page = True
+        parents = self._memory.parents if self._memory else None
         start: PageState | None = position
         while start is not None:
             async with contextlib.aclosing(self._read_batches(selection, start)) as batches:
                 start = None
                 async for batch in batches:
-                    if self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
+                    if parents and parents.is_on_trial:
+                        if not parents.end_trial(batch.records, is_last=batch.end is DONE):
+                            continue
+                        start = {}
+                    elif self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
                         start = {}
                     elif self._memory and may_begin_again and is_first_page:
                         is_first_page = False
@@ -402,6 +408,12 @@ class HttpSource(
     def _continue_cut_answer(self, page: ApiPage, answer: CappedAnswer | None) -> PageState | None:
         """Return the position of the request for the rows that an API has cut off, if any. Raises Doubt without one."""
         can_ask_again = "since" in self._placeholders and self._levels.is_read_only
+        if page.cutoff is None and page.fills_limit and answer and self._memory and can_ask_again:
+            if answer.ends_above(self._memory.cursor):
+                problem = f"the API has sent only the {len(page.records):,} newest rows, which do not reach the cursor"
+                self.context.report(MISSING_PAGES.attach(problem, "raise the request's limit, or state the pagination"))
+            restart = answer.plan_restart(0)
+            return {RESTART_KEY: msgspec.to_builtins(restart)} if restart else None
         if page.cutoff is None:
             # The next run would ask for the rest of a full page. But it would get the same rows below the cursor.
             is_stuck = page.may_be_cut and self._memory is not None and self._memory.rows.ends_at_cursor(page.records)
@@ -421,7 +433,7 @@ class HttpSource(
             batch.records = [{**record, **more} for record in batch.records]
         selection.filter_batch(batch, own_start=values.get(OWN_START))
         if self._memory and self._memory.parents:
-            self._memory.parents.note_parent(values)
+            self._memory.parents.note_parent(values, batch.records, selection)
         batch.dropped = [*batch.dropped, *self._levels.dropped]
         self._levels.dropped.clear()
 

@@ -7,6 +7,7 @@ logins        the caller's passwords for a task file, and the prompt
 proxies       the proxy of a copy, from its name or its URL
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 job           a checked task, its state folder and its locks
+default_mode  makes a task file that reads a log of messages incremental
 files         local files: standard input and output, and the single file that a copy produces
 folders       recognises the folders that a copy has written
 workers       starts the first workers, while the node is imported
@@ -21,6 +22,7 @@ start_plan    joins its answers into the start of one run, and words their reaso
 twins         lets the nightly and the weekly form of an upsert share a name
 destinations  describes the destinations to `decide_write`, and words its questions
 confirmation  asks these questions, and takes over what the run replaces
+loaded_days   finds out whether a call would append a day again
 starter       writes the commands that start the run
 run_errors    the errors that end a command at once, and those that the next call repairs
 overlaps      gives way to another call of the same job
