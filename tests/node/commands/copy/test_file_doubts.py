@@ -5,6 +5,7 @@ import json
 import os
 import re
 import shlex
+import shutil
 import sqlite3
 from pathlib import Path
 
@@ -128,6 +129,30 @@ def test_an_empty_file_does_not_replace_a_first_result_without_a_list() -> None:
     write_ids("b.csv")
     read_dismissal("b.csv: no rows, and written since the last result", "*.csv", *TABLE)
     assert select_ids() == [1, 2]
+
+
+def test_an_old_modification_time_does_not_excuse_an_emptied_file() -> None:
+    write_ids("a.csv", 1)
+    write_ids("b.csv", 2)
+    read_result("*.csv", *TABLE)
+    forget_files_of_last_result()
+    write_ids("b.csv")
+    os.utime("b.csv", (1e9, 1e9))  # as `rsync --times` does
+    read_dismissal("b.csv: no rows, and written since the last result", "*.csv", *TABLE)
+    assert select_ids() == [1, 2]
+
+
+@pytest.mark.parametrize("sink", [TABLE, ("out/", "--set", "source.min_age=0")])
+def test_an_emptied_file_is_noticed_without_a_state_folder(sink: tuple[str, ...]) -> None:
+    write_ids("a.csv", 1)
+    write_ids("b.csv", 2)
+    for _ in range(2):
+        write_ids("always-empty.csv")
+        assert not read_result("*.csv", *sink).warnings
+        shutil.rmtree(locate_state())
+
+    write_ids("b.csv")
+    read_dismissal("b.csv: no rows, although", "*.csv", *sink)
 
 
 def test_a_folder_of_an_incomplete_run_is_a_gap() -> None:
