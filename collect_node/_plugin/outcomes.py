@@ -65,6 +65,8 @@ REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer kn
 REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task has already appended")
 EMPTY_FILE = _define_doubt("empty-file", "one of several files is empty, but had rows in the earlier result")
 PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copied part has changed")
+UNCLEAR_LAYOUT = _define_doubt("unclear-layout", "a file seems to have a title above its header, or several tables")
+UNCOMPUTED_FORMULAS = _define_doubt("uncomputed-formulas", "a workbook has formulas without a stored result")
 NEWER_METADATA = _define_doubt("newer-metadata", "an Iceberg table has a newer version than its hint file names")
 
 # Tables

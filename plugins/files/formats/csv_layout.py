@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from collect_node._plugin.notices import NoticeText
 from collect_node._plugin.options import InvalidOption
 from plugins.files.formats.csv_dialect import (
     CsvDialect,
@@ -45,6 +46,7 @@ class CsvLayout:
 
     Attributes:
         title_lines: The number of lines above the header, if the options miss some of them; otherwise 0.
+        is_too_narrow: The title has fewer fields than that header, which is therefore rejected as a row.
         skips_title: The reader skips these lines by itself, because it would reject every row of the table otherwise.
 
     """
@@ -52,6 +54,7 @@ class CsvLayout:
     def __init__(self, lines: Sequence[str], dialect: CsvDialect, options: CsvOptions) -> None:
         self._options = replace(options, delimiter=dialect.file_delimiter)
         self.title_lines = 0
+        self.is_too_narrow = False
         self.skips_title = False
 
         rows = _parse_rows(lines[dialect.skip :][:SAMPLE_ROWS], self._options)
@@ -62,9 +65,10 @@ class CsvLayout:
         header = None if options.header is False else find_header(cells)
         if header and cells[header.first] is not first_row:
             self.title_lines = dialect.skip + numbers[header.first]
-            is_too_narrow = has_surplus_values(cells[header.first], len(first_row))
+            self.is_too_narrow = has_surplus_values(cells[header.first], len(first_row))
             is_left_open = options.header is None and not options.skip_lines
-            self.skips_title = header.is_certain and header.first == header.last and is_too_narrow and is_left_open
+            is_clear = header.is_certain and header.first == header.last
+            self.skips_title = is_clear and self.is_too_narrow and is_left_open
             first_row = cells[header.first]
 
         self._header = first_row
@@ -89,21 +93,28 @@ class CsvLayout:
         table = list(itertools.dropwhile(lambda row: not count_cells(row), rows))
         return bool(table) and has_units(table)
 
-    def describe_later_tables(self) -> str:
-        """Word the warning of tables below the first one; "" if there are none. The lines must be the whole file."""
+    def describe_later_tables(self) -> NoticeText | None:
+        """Word the doubt of tables below the first one, if there are any. The lines must be the whole file."""
         end = len(self._lines) - self._options.skip_footer
         rows = _parse_rows(self._lines[self._table_start : end], self._options)
         numbers, cells = [self._table_start + index for index in rows], list(rows.values())
 
         settings: list[dict[str, int]] = [{"skip_lines": self.title_lines} if self.title_lines else {}]
         first = 0  # the header of the table that has not ended yet
+        is_one_table = True
         for last in range(len(cells)):
             first = max(first, last - SAMPLE_ROWS)
             if table := find_later_table(cells[first : last + 1]):
-                settings[-1]["skip_footer"] = len(self._lines) - numbers[first + table.start]
+                end_of_data = first + table.start
+                settings[-1]["skip_footer"] = len(self._lines) - numbers[end_of_data]
                 first += table.header
                 settings.append({"skip_lines": numbers[first]})
-        return describe_later_tables(f"line {settings[1]['skip_lines'] + 1}", settings) if len(settings) > 1 else ""
+                has_lines_between = any(map(count_cells, cells[end_of_data:first]))
+                is_one_table &= cells[first] == self._header and not has_lines_between
+
+        if is_one_table:  # exports were joined, and the reader leaves out their repeated headers
+            return None
+        return describe_later_tables(f"line {settings[1]['skip_lines'] + 1}", settings)
 
     def suggest_dialect(self) -> dict[str, Any]:
         """Return the option with which nearly all rows that are rejected would fit the header, if there is one."""

@@ -21,6 +21,7 @@ import msgspec
 
 from collect_node._data import ordering, types
 from collect_node._plugin.notices import as_warning
+from collect_node._plugin.outcomes import UNCLEAR_LAYOUT
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, parse_type
 from collect_node.plurals import format_count
@@ -91,8 +92,8 @@ class CsvReader(BlockReader):
         if self._may_have_title(sample) and self._detect_layout().skips_title:
             sample = self._skip_title()
         self._check_width(sample)
-        self._warn_of_title(sample)
-        self._warn_of_later_tables()
+        self._doubt_title(sample)
+        self._doubt_later_tables()
         self._may_have_units = _lacks_values_in_first_row(sample)
         self._note_amounts(sample)
 
@@ -388,15 +389,18 @@ class CsvReader(BlockReader):
         self.position = 0
         return self._open_table()
 
-    def _warn_of_title(self, sample: Sequence[Sequence[str]]) -> None:
-        if self._may_have_title(sample) and (title_lines := self._detect_layout().title_lines):
-            warning = (
-                f"{self._input_file.label}: the table seems to begin in line {title_lines + 1}; if so, "
-                f"{self._suggest_options()}. If line {self._line} is the header, set header = true"
-            )
-            self.warnings = [as_warning(warning)]
+    def _doubt_title(self, sample: Sequence[Sequence[str]]) -> None:
+        if not self._may_have_title(sample):
+            return
+        layout = self._detect_layout()
+        if layout.title_lines:
+            problem = f"{self._input_file.label}: the table seems to begin in line {layout.title_lines + 1}"
+            remedy = f"to begin there, {self._suggest_options()}. If line {self._line} is the header, set header = true"
+            doubt = UNCLEAR_LAYOUT.attach(problem, remedy)
+            # Rows that are too wide become dead letters, so such a run does not pass for complete.
+            self.warnings = [as_warning(doubt) if layout.is_too_narrow else doubt]
 
-    def _warn_of_later_tables(self) -> None:
+    def _doubt_later_tables(self) -> None:
         """Look for several tables if the file is short enough to be in memory, and has a blank line inside."""
         self._has_later_tables = False
         if self._whole_file is None:
@@ -404,9 +408,11 @@ class CsvReader(BlockReader):
         padding = f'{self._dialect.file_delimiter}" \r\n'
         are_filled = [bool(line.strip(padding)) for line in self._first_lines[self._dialect.skip :]]
         blocks = sum(is_filled for is_filled, _ in itertools.groupby(are_filled))
-        if blocks > 1 and (problem := self._detect_layout().describe_later_tables()):
+        if blocks > 1 and (doubt := self._detect_layout().describe_later_tables()):
             self._has_later_tables = True
-            self.warnings = [*self.warnings, as_warning(f"{self._input_file.label}: {problem}")]
+            doubt = doubt.add_prefix(f"{self._input_file.label}: ")
+            reads_every_line = self.options.header is False  # a later header is then a row like the first one
+            self.warnings = [*self.warnings, as_warning(doubt) if reads_every_line else doubt]
 
     def _suggest_table_start(self, lines_above: int, row: Sequence[str]) -> str:
         """Word the remedy for a header that is too short. `row`: the first one of the usual width."""
@@ -442,7 +448,7 @@ class CsvReader(BlockReader):
         from plugins.files.reading.layout import describe_footer, describe_units
 
         layout = self._detect_layout()
-        # The warning of several tables has its own values for `skip_footer`.
+        # The doubt of several tables has its own values for `skip_footer`.
         footer_lines = 0 if self._has_later_tables else layout.count_footer_lines(self._read_tail())
         if layout.has_units():
             self.notes.append(describe_units(footer_lines))

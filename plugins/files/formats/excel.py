@@ -25,6 +25,7 @@ from collect_node._data import types
 from collect_node._data.values import to_json_value
 from collect_node._plugin.notices import NoticeText, as_warning
 from collect_node._plugin.options import InvalidOption, require_package
+from collect_node._plugin.outcomes import UNCLEAR_LAYOUT, UNCOMPUTED_FORMULAS
 from collect_node._plugin.remedies import Phrase
 from collect_node._plugin.tree import is_pattern
 from collect_node.plugin import (
@@ -310,51 +311,46 @@ class ExcelReader(SequenceReader):
             )
         if guess:
             self.warnings.append(
-                as_warning(
-                    f"{self._input_file.label}: the header seems to be in {_name_rows(guess)}; if so, "
-                    f"{self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
-                    f"{self._name_option('header_row', sheet)} = {start}"
+                UNCLEAR_LAYOUT.attach(
+                    f"{self._input_file.label}: the header seems to be in {_name_rows(guess)}",
+                    f"to use that, {self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
+                    f"{self._name_option('header_row', sheet)} = {start}",
                 )
             )
         if scan.later_tables:
-            self._warn_of_later_tables(sheet, scan)
+            self._doubt_later_tables(sheet, scan)
         elif not guess and last > start and (count := self._count_footer_rows(sheet, scan)):
             self.notes.append(layout.describe_footer(count, "row", self._name_option("skip_footer", sheet)))
 
     def _scan_rows(self, sheet: str, rows: Iterator[list[Any]]) -> _Scan:
         """Go through the rows below the header."""
         scan = _Scan()
-        footer = collections.deque[list[Any]]()  # the last rows with values, held back for `skip_footer`
+        footer = collections.deque[tuple[int, list[Any]]]()  # the last rows with values, held back for `skip_footer`
         footer_rows = _get_sheet_value(self.options.skip_footer, sheet) or 0
         count = formulas = last_blank = 0
         for row_number, row in enumerate(rows, 1):
-            formulas += row.count(excel_process.NO_RESULT)
             filled = _count_values(row)
             if filled > 2 and not scan.first_wide_row:
                 scan.first_wide_row = row_number
             scan.tail.append(row)
             if filled:
                 scan.filled_rows += 1
-                footer.append([row_number, *self._clean_cells(row)])
+                footer.append((row_number, row))
             else:
                 last_blank = row_number
             if last_blank and 2 <= row_number - last_blank <= layout.MAX_LATER_TITLE_ROWS + 2:
                 scan.look_for_table(self._header_ends[sheet] + row_number)
             if len(footer) > footer_rows:
-                count, *cells = footer.popleft()
-                scan.classes.update(enumerate(map(type, cells)))
+                count, cells = footer.popleft()
+                formulas += cells.count(excel_process.NO_RESULT)
+                scan.classes.update(enumerate(map(type, self._clean_cells(cells))))
 
         self._row_counts[sheet] = count
         last_row = self._header_ends[sheet] + count
         scan.later_tables = {row: above for row, above in scan.later_tables.items() if row <= last_row}
         if formulas:
-            self.warnings.append(
-                as_warning(
-                    f"{self._name}, sheet {sheet}: "
-                    f"null is read for {format_count(formulas, 'formula')} without a stored result; "
-                    "open the workbook in Excel and save it"
-                )
-            )
+            problem = f"{self._name}, sheet {sheet}: no result is stored for {format_count(formulas, 'formula')}"
+            self.warnings.append(UNCOMPUTED_FORMULAS.attach(problem, "open the workbook in Excel and save it"))
         return scan
 
     def _count_footer_rows(self, sheet: str, scan: _Scan) -> int:
@@ -366,13 +362,14 @@ class ExcelReader(SequenceReader):
         tail = list(scan.tail)
         return _count_filled_rows(tail[layout.find_footer(tail, max(map(layout.count_cells, tail), default=0)) :])
 
-    def _warn_of_later_tables(self, sheet: str, scan: _Scan) -> None:
+    def _doubt_later_tables(self, sheet: str, scan: _Scan) -> None:
         headers = list(scan.later_tables)
         settings: list[dict[str, int]] = [{}, *({self._name_option("header_row", sheet): row} for row in headers)]
         for options, count in zip(settings, scan.count_rows_below_tables(), strict=False):
             options[self._name_option("skip_footer", sheet)] = count
-        problem = layout.describe_later_tables(f"row {headers[0]}", settings)
-        self.warnings.append(as_warning(f"{self._input_file.label}: {problem}"))
+        doubt = layout.describe_later_tables(f"row {headers[0]}", settings).add_prefix(f"{self._input_file.label}: ")
+        reads_every_row = not self._header_ends[sheet]  # a later header is then a row like the first one
+        self.warnings.append(as_warning(doubt) if reads_every_row else doubt)
 
     def _suggest_options(self, sheet: str, header: layout.Header, scan: _Scan) -> str:
         """Word the options that select this header, and leave out the footer."""

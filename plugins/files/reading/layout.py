@@ -3,8 +3,9 @@
 The rows are those of a CSV file or a sheet: lists of cells, which are texts, or typed values in a workbook.
 
 A reader follows a guess only if it is certain, and only for a file whose table it could not read otherwise. So a task
-that works never changes what it reads. In all other cases the reader names the options that would apply the guess. No
-row below the header is ever left out by a guess.
+that works never changes what it reads. In all other cases the reader names the options that would apply the guess. It
+stops for a likely title or a later table, whose header would become a row. No row below the header is ever left out by
+a guess.
 """
 
 import itertools
@@ -13,6 +14,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from collect_node._plugin.notices import NoticeText
+from collect_node._plugin.outcomes import UNCLEAR_LAYOUT
 from collect_node._plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from plugins.files.reading.inference import NULL_TEXTS
@@ -269,15 +272,13 @@ def describe_amounts(columns: Sequence[str]) -> str:
     return f"amounts with a comma are read as text; to read them as numbers, {format_settings(settings)}{rest}"
 
 
-def describe_later_tables(place: str, settings: Sequence[Mapping[str, object]]) -> str:
-    """Word the warning of several tables. `place`: the second header. `settings`: the options that read each table."""
+def describe_later_tables(place: str, settings: Sequence[Mapping[str, object]]) -> NoticeText:
+    """Word the doubt of several tables. `place`: the second header. `settings`: the options that read each table."""
     remedies = "; ".join(
         f"to copy only table {number}, {format_settings(options)}"
         for number, options in enumerate(settings[:MAX_NAMED_TABLES], 1)
     )
-    return (
-        f"there seem to be {len(settings)} tables, which are read as one (the second header is in {place}); {remedies}"
-    )
+    return UNCLEAR_LAYOUT.attach(f"there seem to be {len(settings)} tables (the second header is in {place})", remedies)
 
 
 def describe_footer(count: int, noun: str, option: str = "skip_footer") -> str:

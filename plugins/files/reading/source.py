@@ -585,8 +585,8 @@ class FileSource(Source[FileOptionsT]):
             reader = await self._call_blocking(self._open_segment, segment, make_filter, field, flags)
             with contextlib.closing(reader):
                 await self._call_blocking(reader.prepare_output, context)
-                for warning in reader.warnings:
-                    self.context.report(warning)
+                for warning in reader.warnings:  # a preview must show the rows that a doubt is about
+                    self.context.report(as_warning(warning) if context.is_preview else warning)
                 self._report_notes(reader)
                 reader.schema = self._add_file_field(reader.schema)
 

@@ -11,14 +11,15 @@ from typing import Any
 
 import openpyxl
 import pytest
-from msgspec.structs import replace
 from openpyxl.utils.datetime import CALENDAR_MAC_1904, CALENDAR_WINDOWS_1900
 
+from collect_node._plugin.outcomes import NoticeRules
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.testing import FolderRoots, check_source, make_context
 from plugins.files.formats.excel import ExcelOptions, ExcelSource
 from tests.plugins.files.typed_copy import copy_to_parquet
 from tests.plugins.sample_data import collect_run, make_request
+from tests.support.plugin_contexts import change_context
 
 pytestmark = [pytest.mark.core, pytest.mark.slow]
 
@@ -68,16 +69,17 @@ async def test_cells_keep_their_types(tmp_path: Path, epoch: dt.datetime) -> Non
 async def test_sheets_are_streams(tmp_path: Path) -> None:
     write_workbook(tmp_path / "1.xlsx", A=[["n"], [1], ["=1+1"]], B=[["m"], [2]])
     write_workbook(tmp_path / "2.xlsx", A=[["n"], [1.5]])
-    source, warnings, found = ExcelSource(), list[str](), {}
+    source, notes, found = ExcelSource(), list[str](), {}
     context = make_context(ExcelOptions(path="*.xlsx"), roots=FolderRoots(tmp_path))
-    await source.initialize(replace(context, warn=warnings.append))
+    rules = NoticeRules(["uncomputed-formulas"])
+    await source.initialize(change_context(context, note=notes.append, notice_rules=rules))
     for name in await source.list_streams():
         request = make_request(stream=name)
         shards = [CollectContext(request=request, shard=plan) for plan in await source.plan(request)]
         found[name] = [record for shard in shards async for batch in source.collect(shard) for record in batch.records]
     await source.shutdown()
     assert found == {"A": [{"n": 1}, {"n": None}, {"n": 1.5}], "B": [{"m": 2}]}
-    assert "1 formula" in warnings[0]
+    assert "1 formula" in notes[0]
 
 
 async def test_the_layout_of_a_report(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import openpyxl
 import pytest
 
+from collect_node._plugin.outcomes import NoticeRules
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.testing import FolderRoots, check_source, make_context
 from plugins.files.formats import json as json_source
@@ -43,12 +44,13 @@ class Outcome:
         return tomllib.loads("\n".join(settings))
 
 
-async def read_file(path: Path, stream: str = "", **options: Any) -> Outcome:
+async def read_file(path: Path, stream: str = "", dismiss: str = "", **options: Any) -> Outcome:
     plugin: Any = {".json": JsonSource, ".xlsx": ExcelSource}.get(path.suffix, CsvSource)
     outcome, source = Outcome(), plugin()
     request = make_request(stream=stream, hints={"shards": 3})
     chosen = decode_options(plugin.Options, {"path": path.name, **options})
     context = make_context(chosen, roots=FolderRoots(path.parent))
+    context = change_context(context, notice_rules=NoticeRules([dismiss] if dismiss else []))
     await source.initialize(change_context(context, warn=outcome.warnings.append, note=outcome.notes.append))
     try:
         for plan in await source.plan(request):
@@ -165,11 +167,15 @@ async def test_the_first_line_of_an_ordinary_file_stays_its_header(tmp_path: Pat
     assert outcome.reasons or not (outcome.warnings or outcome.notes)
 
 
-async def test_a_title_that_fits_the_columns_is_read_as_before(tmp_path: Path) -> None:
+async def test_a_title_that_fits_the_columns_is_a_doubt(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text("Statement,,,,\n" + make_table(5))
     outcome = await read_file(tmp_path / "x.csv")
-    assert [record["Statement"] for record in outcome.records] == ["day", *["2024-01-02"] * 5]
-    assert outcome.hints == {"skip_lines": 1}
+    assert (outcome.records, outcome.hints) == ([], {"skip_lines": 1})
+    assert "unclear-layout" in outcome.error
+
+    confirmed = await read_file(tmp_path / "x.csv", header=True)
+    assert [record["Statement"] for record in confirmed.records] == ["day", *["2024-01-02"] * 5]
+    assert (await read_file(tmp_path / "x.csv", dismiss="unclear-layout")).records == confirmed.records
 
 
 GROUPS: list[Any] = [["Region", 2023, None, 2024], [None, "Q1", "Q2", "Q1", "Q2"], ["North", 1, 2, 3, 4]]
@@ -199,10 +205,11 @@ async def test_a_merged_header_below_a_title_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("merges", ["A1:A2 B1:C1 D1:E1", "B1:C1 D1:E1", ""])
-async def test_a_header_of_two_rows_is_read_as_before_until_it_is_named(tmp_path: Path, merges: str) -> None:
+async def test_a_header_of_two_rows_is_a_doubt_until_it_is_named(tmp_path: Path, merges: str) -> None:
     path = write_sheet(tmp_path / "x.xlsx", GROUPS, merges)
     first = await read_file(path, sheet="")
-    assert [record["2023"] for record in first.records] == ["Q1", 1]
+    assert "unclear-layout" in first.error
+    assert [record["2023"] for record in (await read_file(path, sheet="", header_row=1)).records] == ["Q1", 1]
     assert first.hints == {"header_row": [1, 2]}
     assert await read_file(path, sheet="", **first.hints) == Outcome(GROUPED)
 
@@ -231,10 +238,11 @@ async def test_each_of_several_tables_gets_its_options(tmp_path: Path, name: str
     path = write_rows(tmp_path / name, rows)
     options: dict[str, Any] = {"sheet": ""} if name == "x.xlsx" else {}
 
+    whole = await read_file(path, dismiss="unclear-layout", **options)
+    assert len(whole.records) + len(whole.reasons) == sum(map(bool, rows)) - 1
     first = await read_file(path, **options)
-    assert len(first.records) + len(first.reasons) == sum(map(bool, rows)) - 1
-    (warning,) = set(first.warnings)  # each shard gives it
-    for remedy, table in zip(warning.split("to copy only")[1:], (orders, returns, stock), strict=True):
+    assert first.records == []
+    for remedy, table in zip(first.error.split("to copy only")[1:], (orders, returns, stock), strict=True):
         outcome = await read_file(path, **options, **Outcome(warnings=[remedy]).hints)
         assert [list(outcome.records[0]), *([*map(str, row.values())] for row in outcome.records)] == [
             [*map(str, row)] for row in table
@@ -257,6 +265,30 @@ async def test_gaps_and_texts_among_the_data_get_no_hint(tmp_path: Path, name: s
     outcome = await read_file(path, "Sheet" if name == "x.xlsx" else "")
     assert outcome.records
     assert (outcome.warnings, outcome.notes) == ([], [])
+
+
+async def test_joined_exports_are_one_table(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text(make_table(3) + "\n" + make_table(3))
+    assert await read_file(tmp_path / "x.csv") == Outcome(parse_table(make_table(3)) * 2)
+
+    (tmp_path / "x.csv").write_text(make_table(3) + "\nRefunds\n" + make_table(3))
+    assert "unclear-layout" in (await read_file(tmp_path / "x.csv")).error
+
+
+@pytest.mark.parametrize("name", ["x.csv", pytest.param("x.xlsx", marks=pytest.mark.slow)])
+async def test_a_file_without_a_header_may_have_several_tables(tmp_path: Path, name: str) -> None:
+    path = write_rows(tmp_path / name, [["item", "price"], ["tea", 1], ["jam", 2], [], ["shelf", "left"], ["top", 4]])
+    options: dict[str, Any] = {"sheet": "", "header_row": 0} if name == "x.xlsx" else {"header": False}
+    assert len((await read_file(path, **options)).records) == 5
+
+
+@pytest.mark.slow
+async def test_only_a_copied_formula_needs_its_result(tmp_path: Path) -> None:
+    path = write_sheet(tmp_path / "x.xlsx", [["item", "price"], ["tea", 1], ["Total", "=SUM(B2:B2)"]])
+    stopped = await read_file(path, sheet="")
+    assert stopped.records == []
+    assert "uncomputed-formulas" in stopped.error
+    assert await read_file(path, sheet="", skip_footer=1) == Outcome([{"item": "tea", "price": 1}])
 
 
 async def test_text_with_the_suffix_of_a_workbook_is_named(tmp_path: Path) -> None:

@@ -39,6 +39,8 @@ _WARNINGS = {
     outcomes.REPEATED_ITEMS: "the last crawl is no longer known",
     outcomes.REPEATED_FILE: "has rows that equal those of a replaced|files that were collected have been replaced",
     outcomes.PARTIAL_FILE: "its beginning as a row; remove",
+    outcomes.UNCLEAR_LAYOUT: "the table seems to begin in line|the header seems to be in|tables, which are read as one",
+    outcomes.UNCOMPUTED_FORMULAS: "formulas? without a stored result",
     outcomes.NEWER_METADATA: r"which was read, but \S+ is newer",
     outcomes.LOST_VALUES: "had values in .* were lost with",
     outcomes.FOREIGN_ROWS: "deletes up to .* may not have been from this task",

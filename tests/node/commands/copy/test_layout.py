@@ -22,6 +22,21 @@ def test_a_statement_is_right_after_one_hint() -> None:
     assert parse_table(Path("out.csv").read_text()) == parse_table(make_table(3))
 
 
+def test_a_second_table_replaces_nothing() -> None:
+    orders = "id,item\n1,tea\n2,jam\n"
+    copy = ("x.csv", "out.csv", "--set", "source.min_age=0")
+    Path("x.csv").write_text(orders)
+    read_result(*copy)
+    before = Path("out.csv").read_text()
+
+    Path("x.csv").write_text(orders + "\nreturn,reason\n7,cold\n")
+    stopped = run_copy(*copy)
+    assert (stopped.returncode, Path("out.csv").read_text()) == (1, before)
+    first_table = shlex.split(re.findall(r"--set [^\s;]+", stopped.stderr)[0])
+    assert read_result(*copy, *first_table).warnings == []
+    assert Path("out.csv").read_text() == before
+
+
 def test_rejected_rows_are_counted_by_cause() -> None:
     Path("x.csv").write_text("a,b,c\n" + "1,2,3\n" * 99 + "1,2\n" * 32 + '1,"2"x,3\n1,2,3\n')
     ragged, malformed = read_result("x.csv", "out.csv", code=3).warnings
