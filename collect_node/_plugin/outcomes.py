@@ -89,6 +89,7 @@ STALE_ROWS = _define_gap("stale-rows", "after a full refresh, the copy keeps row
 BOUNDARY_ROWS = _define_gap("boundary-rows", "too many rows have the highest cursor value to tell new ones from them")
 RETURNED_ROWS = _define_gap("returned-rows", "rows that on_delete has removed are back in the source, but not copied")
 CHANGED_BY_TRIGGER = _define_gap("changed-by-trigger", "a trigger has changed the rows of the copy")
+UNCHECKED_DOWNLOAD = _define_gap("unchecked-download", "a stored file may be out of date, because its download failed")
 UNFILLED_COLUMNS = _define_gap("unfilled-columns", "new columns are NULL in earlier rows, until a reload")
 UNCOMMITTED_CHANGES = _define_gap("uncommitted-changes", "the last changes of a run are not in its table yet")
 

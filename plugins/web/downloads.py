@@ -21,7 +21,7 @@ import msgspec
 
 from collect_node._plugin.errors import PROXY_FAILED
 from collect_node._plugin.notices import as_note
-from collect_node._plugin.outcomes import ERROR_DOWNLOAD
+from collect_node._plugin.outcomes import ERROR_DOWNLOAD, UNCHECKED_DOWNLOAD
 from collect_node._plugin.remedies import Phrase
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
 from plugins.files.stores.address import open_store
@@ -74,6 +74,10 @@ def has_missing_file(record: Record, name: str) -> bool:
     return None in paths if isinstance(paths, list) else paths is None and bool(_list_urls(record.get(name)))
 
 
+class _FileRemoved(Permanent):
+    """The server says that it has no file at the URL."""
+
+
 class Downloader:
     """The downloads of one shard. `site`: its first URL. `is_preview`: the files only get their names."""
 
@@ -98,6 +102,7 @@ class Downloader:
         """The URLs of the folders from which real files have come."""
         self._has_accepted_pages = False
         self._has_unchecked_file = False
+        self._has_removed_file = False
 
     def expect_files(self, records: Iterable[Record]) -> None:
         urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
@@ -166,15 +171,22 @@ class Downloader:
 
         if error is not None and stored is None:
             return Rejected(url, f"download: {error}", "download")
-        if error is not None and not self._has_unchecked_file:
-            self._has_unchecked_file = True
-            self._client.context.report(
-                as_note(
-                    f"stored files such as {name} were kept, but may be out of date: {error}; the next run asks again"
-                )
-            )
+        if error is not None:
+            self._report_kept_file(name, error)
         self._paths[link] = f"{self._options.path.rstrip('/')}/{name}"
         return None
+
+    def _report_kept_file(self, name: str, error: CollectError) -> None:
+        """Report the first stored file that could not be compared. A file that was removed has no newer version."""
+        context = self._client.context
+        if isinstance(error, _FileRemoved):
+            if not self._has_removed_file:
+                context.report(as_note(f"stored files such as {name} were kept, but are gone from the site: {error}"))
+            self._has_removed_file = True
+        elif not self._has_unchecked_file:
+            problem = f"stored files such as {name} were kept, but may be out of date: {error}"
+            context.report(UNCHECKED_DOWNLOAD.attach(problem, "remove the cause; the next run asks again"))
+            self._has_unchecked_file = True
 
     async def _store_new_version(self, url: str, name: str, stored: _FileVersion | None) -> CollectError | None:
         """Download a file unless the server confirms the stored version. Returns the error of a failed request."""
@@ -256,6 +268,8 @@ class Downloader:
         else:
             response = await fetch()
 
+        if response.status in (404, 410):
+            return _FileRemoved(f"{url} answers {response.status}", code="download")
         if response.status != 200 and not (conditions and response.status == 304):
             return Permanent(f"{url} answers {response.status}", code="download")
 

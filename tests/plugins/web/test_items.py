@@ -1,6 +1,7 @@
 """Items, detail pages and incremental crawls, on the generated shop."""
 
 import contextlib
+import re
 from collections.abc import AsyncIterator, Callable
 from decimal import Decimal
 from pathlib import Path
@@ -310,7 +311,22 @@ async def test_a_file_that_changes_is_replaced(crawler: Crawler, mode: str, head
     crawler.answer_path("/manuals/2.pdf", text="<h1>Sorry", content_type="text/html")
     assert all(record["manual_path"] for record in await crawler.crawl(mode, **options))
     assert file.read_bytes() == b"second edition"
-    assert "may be out of date" in crawler.notes[-1]
+    assert re.search(r"may be out of date.*unchecked-download", crawler.warnings[-1])
+
+
+@pytest.mark.parametrize("mode", ["full", "incremental"])
+@pytest.mark.parametrize(("status", "is_gap"), [(403, True), (404, False), (410, False)])
+async def test_a_stored_file_that_fails_is_a_gap_unless_it_was_removed(
+    crawler: Crawler, mode: str, status: int, *, is_gap: bool
+) -> None:
+    options: dict[str, Any] = {"urls": [crawler.shop.build_url("/products/4")], "depth": 0}
+    options |= {"fields": {"manual": ".manual@href"}, "download": {"fields": ["manual"], "path": "manuals"}}
+    (record,) = await crawler.crawl(mode, **options)
+    crawler.answer_path("/manuals/2.pdf", status=status)
+    await crawler.crawl(mode, **options)
+    assert (crawler.folder / record["manual_path"]).exists()
+    assert ["unchecked-download" in text for text in crawler.warnings] == ([True] if is_gap else [])
+    assert any("gone from the site" in text for text in crawler.notes) != is_gap
 
 
 async def test_selectors_that_find_nothing_are_named(crawler: Crawler) -> None:

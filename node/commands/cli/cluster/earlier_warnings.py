@@ -68,6 +68,7 @@ _WARNINGS = {
     ),
     outcomes.STALE_ROWS: "rows of a run that never finished|an upsert into MongoDB does not remove",
     outcomes.CHANGED_BY_TRIGGER: "differs from its source in .* because of",
+    outcomes.UNCHECKED_DOWNLOAD: "were kept, but may be out of date(?!.* answers (404|410))",
     outcomes.UNCOMMITTED_CHANGES: "the last changes (cannot be committed|are not in the tables yet)",
 }
 """A doubt or a gap -> the pattern of the warnings that it has replaced. The first match counts."""
