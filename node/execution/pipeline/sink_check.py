@@ -289,11 +289,12 @@ def describe_stale_rows(info: JobInfo, index: int) -> NoticeText:
     if keeps_rows_in_refresh(info, index):
         return STALE_ROWS.attach(
             f"the {info.name_sink_step(index)} cannot delete, so this refresh keeps any rows that the source no "
-            "longer has",
+            "longer has. Only a refresh reports them",
             ("to remove them, delete the copy there, and ", refresh),
         )
     return STALE_ROWS.attach(
-        "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer has",
+        "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
+        "has. Later runs do not report them again",
         ("to remove them, ", refresh, " once more"),
     )
 

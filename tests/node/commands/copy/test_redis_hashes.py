@@ -53,6 +53,9 @@ def test_a_refresh_is_partial_while_earlier_hashes_stay(hashes: Hashes, options:
     assert "cannot delete" in error.message
     assert hashes.read_numbers() == [1, 2, 3, 4, 5]
     assert 'expect.dismiss = "stale-rows"' in error.message
+    assert "Only a refresh reports them" in error.message
+    assert (read_result("task.json").warnings, hashes.read_numbers()) == ([], [1, 2, 3, 4, 5])
+    read_result(*REFRESH, code=3)
     read_result(*REFRESH, "--set", "expect.dismiss=stale-rows")
 
     hashes.delete_all()
