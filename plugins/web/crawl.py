@@ -335,8 +335,12 @@ class _Crawl:
         await self._history.save_crawl(position)
 
     async def _check_selectors(self) -> None:
+        known = self._frontier.known
+        has_followed = len(known) > len(self._seeds) or any(map(self._is_followed, known))
         try:
-            await self._doubts.check_selectors(self._frontier, self._history, self._visitor.extractor)
+            await self._doubts.check_selectors(
+                self._frontier, self._history, self._visitor.extractor, has_followed=has_followed
+            )
         except Doubt:
             await self._review_crawl()  # a captcha or a login page has no match either, and its error says more
             raise
@@ -347,7 +351,7 @@ class _Crawl:
         return await review.find_deleted_items(self._seeds)
 
     def _warn_of_unused_follow(self) -> None:
-        """Warn if the crawl never left its first pages. It looks complete, even if `follow` is only misspelt."""
+        """Warn if the crawl never left its first pages. That is no evidence, because a list may have only one page."""
         options = self._options
         has_only_seeds = len(self._frontier.known) == len(self._seeds)
         could_go_on = options.depth is None and len(self._seeds) < options.page_limit

@@ -27,13 +27,15 @@ from plugins.web.extraction import Extractor
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
 from plugins.web.history import CrawlHistory
 from plugins.web.items import ItemStates, describe_item_selector, has_value
-from plugins.web.options import CrawlOptions, has_items
+from plugins.web.options import CrawlOptions, has_items, is_url_pattern
 from plugins.web.page import WebPage
 
 ALL_VALUES = "*"
 """In `CrawlResult.filled`: the page has all that the crawl needs from it."""
 _ITEMS = "items"
 _DETAIL = "detail"
+_FOLLOW = "\tfollow"
+"""Stands for `follow` among the names of fields, which have no tab."""
 _NUMBER = re.compile(r"\d+")
 
 
@@ -102,12 +104,16 @@ class CrawlDoubts:
                     )
                 )
 
-    async def check_selectors(self, frontier: Frontier, history: CrawlHistory, extractor: Extractor) -> None:
-        """Report the selectors that find nothing in any page of the task."""
+    async def check_selectors(
+        self, frontier: Frontier, history: CrawlHistory, extractor: Extractor, *, has_followed: bool
+    ) -> None:
+        """Report the selectors that find nothing in any page of the task. `has_followed`: `follow` has a match."""
         selectors = _describe_selectors(extractor)
         if not selectors:
             return
         matched = _select_matched(selectors, frontier.items)
+        if has_followed and _FOLLOW in selectors:
+            matched.add(selectors[_FOLLOW])
         has_pages = any(result.kind in RECORDED_KINDS for result in frontier.results.values())
         known = await history.share_matches(list(selectors.values()), matched, has_pages=has_pages)
         if known is None:  # the last site to finish judges for all
@@ -116,7 +122,8 @@ class CrawlDoubts:
             known |= _select_matched(selectors, history.items)
 
         unmatched = [text for text in selectors.values() if text not in known]
-        if unmatched and unmatched[0] == selectors.get(""):  # without items, no field can have a value
+        # Without items, or without the pages that give rows, no field can have a value.
+        if unmatched and unmatched[0] in (selectors.get(""), selectors.get(_FOLLOW)):
             self.report(_describe_unmatched_selector(unmatched[0], is_field=False))
         elif unmatched:
             self.report(_describe_unmatched_selector(", ".join(unmatched), is_field=True))
@@ -137,12 +144,20 @@ def _describe_selectors(extractor: Extractor) -> dict[str, str]:
         texts[""] = f"{items.name} = {items.selector!r}"
     elif options.store:
         texts[""] = f"store = {options.store}"
+    elif _selects_rows_by_follow(options):
+        texts[_FOLLOW] = f"follow = {options.follow}"
 
     selectors = {**extractor.fields, **extractor.detail_fields}
     for name, parts in selectors.items():
         if not parts[0].optional:
             texts[name] = f"{name} = {', '.join(map(str, parts))!r}"
     return texts
+
+
+def _selects_rows_by_follow(options: CrawlOptions) -> bool:
+    """Check whether the paths in `follow` choose the pages that become rows. A link such as `a.next` may be absent."""
+    may_go_on = options.depth != 0 and len(options.urls) < options.page_limit
+    return bool(options.follow) and all(map(is_url_pattern, options.follow)) and may_go_on and not has_items(options)
 
 
 def _select_matched(selectors: Mapping[str, str], items: ItemStates) -> set[str]:

@@ -480,8 +480,20 @@ async def test_a_regex_that_backtracks_fails_the_run(crawler: Crawler, monkeypat
 
 
 async def test_a_misspelt_follow_is_named(crawler: Crawler) -> None:
-    await crawler.crawl("full", follow=["/categories/*"])
+    with pytest.raises(Doubt, match=r"follow = \['/categories/\*'\] finds nothing in any page"):
+        await crawler.crawl("full", follow=["/categories/*"])
+
+
+@pytest.mark.parametrize("options", [{"follow": ["/page/*"], "items": "li"}, {"follow": ["a.next"]}], ids=str)
+async def test_a_list_may_have_only_one_page(crawler: Crawler, options: dict[str, Any]) -> None:
+    serve_pages(crawler, lambda _: "<li><b>tea</b></li><a href=/about></a>")
+    assert len(await crawler.crawl("full", fields={"name": "b"}, **options)) == 1
     assert "matches no new link" in crawler.warnings[0]
+
+
+async def test_follow_may_match_only_start_pages(crawler: Crawler) -> None:
+    serve_pages(crawler, lambda _: "<a href=/docs/a></a><a href=/about></a>")
+    assert len(await crawler.crawl("full", urls=[crawler.shop.build_url("/docs/a")], follow=["/docs/*"])) == 1
 
 
 async def test_a_column_named_url_is_content(crawler: Crawler) -> None:
