@@ -41,6 +41,10 @@ class RedisStreamOptions(RedisOptions, kw_only=True):
     stream: Annotated[str, about("A label for the rows.", "orders")] = ""
 
 
+MIN_TIME_ID = 10**12
+"""Redis begins an id with the milliseconds since 1970. This is 2001, so the writer has chosen any lower id."""
+
+
 class _StreamPosition(NamedTuple):
     """A position in a Redis stream.
 
@@ -83,12 +87,7 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
             current = _StreamPosition(*checkpoint) if checkpoint else start
 
             if _parse_id(last.id) < _parse_id(current.id):  # deleting entries never lowers the last id
-                self.context.report(
-                    as_warning(
-                        "the source went back: the stream was restored or created anew, and its entries up to the id "
-                        f"{current.id} are missed; to copy all entries again, {self.context.refresh}"
-                    )
-                )
+                self._report_rewind(current, has_entries=count > 0)
 
             # An empty batch stores where a first run begins, or reports the entries that were removed since the last.
             if checkpoint is None or removed > current.number:
@@ -116,6 +115,19 @@ class RedisStream(RedisBaseSource[RedisStreamOptions]):
                 position = list(current)
                 last_entry_at = clock()
                 max_records = max(1, min(context.batch_records, context.batch_bytes * len(records) // size))
+
+    def _report_rewind(self, current: _StreamPosition, *, has_entries: bool) -> None:
+        """Report a stream that ends before the cursor. If its ids are times, its new entries are read nevertheless."""
+        problem = (
+            "the source went back: the stream was restored or created anew, and its entries up to the id "
+            f"{current.id} are missed"
+        )
+        remedy = f"to copy all entries again, {self.context.refresh}"
+        has_counted_ids = _parse_id(current.id)[0] < MIN_TIME_ID
+        if has_entries and has_counted_ids:
+            self.context.report(LOST_MESSAGES.attach(problem, remedy))
+        else:
+            self.context.report(as_warning(f"{problem}; {remedy}"))
 
     def _report_removed(self, count: int, after: _StreamPosition) -> list[Dropped]:
         """Report a gap of `count` entries, unless that is 0. Returns them for the counts of the next batch."""

@@ -240,5 +240,18 @@ async def test_a_redis_stream_that_went_back_is_reported(client: AsyncClient, re
         assert not (await client.get_task(spec["name"])).warnings
         server.delete("went-back")
         server.xadd("went-back", {"n": 2}, id="9-0")
+    with pytest.raises(RunFailed, match=r"went back.*lost-messages"):
+        await client.run(spec["name"], timeout=HANG_TIMEOUT)
+
+
+async def test_a_restored_redis_stream_with_times_as_ids_misses_nothing(client: AsyncClient, redis: str) -> None:
+    source = {"plugin": "redis-stream", "url": redis, "key": "restored", "idle_timeout": 0.01}
+    spec = build_spec(source, mode="incremental")
+    with Redis.from_url(redis) as server:
+        server.xadd("restored", {"n": 1})
+        backup: Any = server.dump("restored")
+        server.xadd("restored", {"n": 2})
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
+        server.restore("restored", 0, backup, replace=True)
     await client.run(spec["name"], timeout=HANG_TIMEOUT)
     assert "went back" in str((await client.get_task(spec["name"])).warnings)
