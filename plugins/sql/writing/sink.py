@@ -25,6 +25,7 @@ from collect_node._plugin.context import TARGET
 from collect_node._plugin.copies import CopyContext, Repair, RowSelection, StoredCopy
 from collect_node._plugin.data import EncodedRows, SinkContent
 from collect_node._plugin.errors import DestinationNames
+from collect_node._plugin.notices import NoticeText
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about
 from collect_node._plugin.runs import (
     Publication,
@@ -104,7 +105,7 @@ from plugins.sql.url import Dialect
 from plugins.sql.writing import contents, newest_rows
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.mirror import Mirror
-from plugins.sql.writing.moves import RowMover
+from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.own_rows import OwnRows
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.publish import SqlPublisher, publish_runs
@@ -126,6 +127,7 @@ from plugins.sql.writing.state import (
 )
 from plugins.sql.writing.table_states import COMPACT_TASKS, StoredStates, insert_first_identity, load_expanded_state
 from plugins.sql.writing.transfer import ColumnWidened, RowTransfer, erase_rows
+from plugins.sql.writing.triggers import move_and_compare
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
 
@@ -462,12 +464,19 @@ class SqlSink(
         return list(map(inspected.get, sinks))
 
     async def publish(self, run: RunSummary) -> None:
+        gaps: list[NoticeText] = []
+
+        async def move_rows(moves: Sequence[TableMove]) -> None:
+            gaps[:] = await move_and_compare(RowMover(publisher.db, self._schemas), moves)
+
         while True:
             publisher = await self._create_publisher(run)
             # A column becomes text only once, so this loop ends.
             with contextlib.suppress(ColumnWidened):
-                await publish_runs([publisher], RowMover(publisher.db, self._schemas).move_rows)
-                return
+                await publish_runs([publisher], move_rows)
+                break
+        for gap in gaps:
+            self.context.report(gap)
 
     async def publish_together(self, runs: Mapping[str, RunSummary]) -> None:
         db = await self._ensure_connected(next(iter(runs.values())).task)

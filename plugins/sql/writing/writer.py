@@ -20,7 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data.exact_json import to_json
-from collect_node._data.types import NULL, TEXT, Type
+from collect_node._data.types import INTEGER_RANGES, NULL, TEXT, Type
 from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.data import EncodedRows, list_batch_fields
@@ -54,6 +54,7 @@ from plugins.sql.database import (
     ForeignKey,
     SqlCondition,
     TableSchema,
+    WriteRules,
     build_assignments,
     match_keys,
 )
@@ -63,11 +64,18 @@ from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BATCH_COLUMN, ColumnValues, SchemaManager, SinkPart
 from plugins.sql.writing.state import SHARD_COLUMN, build_table_row
 from plugins.sql.writing.swap import plan_swap
-from plugins.sql.writing.triggers import warn_of_assignments, warn_of_skipped_rows
+from plugins.sql.writing.triggers import (
+    explain_changed_column,
+    explain_skipped_rows,
+    warn_of_assignments,
+    warn_of_skipped_rows,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
+_EXACT_KINDS = frozenset({"boolean", "date", "datetime", "decimal", "text", "timestamp", *INTEGER_RANGES})
+"""The types whose stored values a lookup finds again in every database."""
 RUN_COLUMN = "_collect_run"
 """The column of the table of keys that names the run."""
 OVERWRITTEN = "(overwritten)"
@@ -156,6 +164,8 @@ class Destination(msgspec.Struct):
     check: StagingCheck | None = None
     references: Sequence[ForeignKey] = ()
     triggers_checked: bool = False
+    assigned_fields: Collection[str] = ()
+    """The fields whose columns a trigger appears to set."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -514,6 +524,9 @@ class ShardWriter(SinkPart):
             name, rules.local_clocks - {column.name for column in fields.values()}
         )
 
+        if columnar and self._looks_up_rows(name, rules):  # that needs lists of values
+            return await self._prepare_rows(name, decode_batch(batch))
+
         # Use the fastest form that can do so: encoded rows, then an Arrow table, then lists of values.
         if fitted.passes_through:
             # Encoded rows cannot be given further columns, and their keys cannot be read for the key table.
@@ -578,7 +591,7 @@ class ShardWriter(SinkPart):
         extra = [Field(DELETED_AT, Type("timestamp"))] if self.on_delete == "soft_delete" else []
         names = await self._claim_fields(name, batch, extra)
         # The publish of a staged replacement compares the rows afterwards instead; see `triggers`.
-        is_compared_later = self.replaces and self.staged
+        is_compared_later = self.replaces and self.staged and not self.schemas.scope
         if known and not is_compared_later:
             await warn_of_skipped_rows(self.schemas, name)
             if any(field.native for field in batch.schema.fields):
@@ -657,7 +670,7 @@ class ShardWriter(SinkPart):
         destination = self._destinations[name]
         if not destination.triggers_checked:
             destination.triggers_checked = True
-            await warn_of_assignments(self.db, self.schemas, name, fields)
+            destination.assigned_fields = await warn_of_assignments(self.db, self.schemas, name, fields)
 
     async def _fit_table(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool) -> FittedBatch:
         try:
@@ -840,6 +853,8 @@ class ShardWriter(SinkPart):
         reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
         names = await self._insert_values(destination.table, write, constants, reset=reset, frozen=rules.frozen)
 
+        if write.values and self._looks_up_rows(write.name, rules):
+            await self._report_trigger_effects(write)
         if destination.check is not None:
             await destination.check.verify_batch(
                 self.db, batch, await self._find_publishable_columns(write.name, names)
@@ -855,6 +870,39 @@ class ShardWriter(SinkPart):
                 replace(keys, expects_new_keys=False),  # the key table is always upserted
                 {RUN_COLUMN: self.context.run},
             )
+
+    def _looks_up_rows(self, name: str, rules: WriteRules) -> bool:
+        """Whether rows with a key go straight into a table whose trigger may skip or change them."""
+        has_suspect_trigger = rules.skips_rows or bool(self._destinations[name].assigned_fields)
+        return has_suspect_trigger and bool(self._key) and not self.staged
+
+    async def _report_trigger_effects(self, write: TableWrite) -> None:
+        """Report a gap if the table lacks keys or values that were just written."""
+        destination = self._destinations[write.name]
+        if await self._lacks_values(write, self._key):
+            self.schemas.context.report(explain_skipped_rows(write.name))
+            return
+
+        suspects = sorted(write.values.keys() & set(destination.assigned_fields) - set(self._key))
+        for field, column in (await self._find_columns(destination.table, suspects)).items():
+            if column.value_type.kind in _EXACT_KINDS and await self._lacks_values(write, [*self._key, field]):
+                self.schemas.context.report(explain_changed_column(write.name, field))
+
+    async def _lacks_values(self, write: TableWrite, fields: Sequence[str]) -> bool:
+        """Look the written rows up by some fields, which include the key. Rows with a NULL in them are left out."""
+        table = self._destinations[write.name].table
+        columns = await self._find_columns(table, fields)
+        encoded = [self._encode_column(column, write.values[field]) for field, column in columns.items()]
+        rows = [row for row in zip(*encoded, strict=True) if None not in row]
+
+        select = f"SELECT count(*) FROM {self.schemas.quote_table(table)}"
+        for start in range(0, len(rows), ROWS_PER_STATEMENT):
+            part = rows[start : start + ROWS_PER_STATEMENT]
+            where = self.db.writer.match_encoded_keys(list(columns.values()), part)
+            [[stored]] = await self.db.fetch_rows(f"{select} WHERE {where.text}", *where.values)
+            if int(stored) < len(part):
+                return True
+        return False
 
     async def _find_publishable_columns(self, table: str, fields: Sequence[str]) -> list[str]:
         """Choose the staged columns that the user's table can take now. Only the publish adds and widens columns."""

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from collect_node._plugin.notices import list_gaps
 from collect_node.plugin import Record
 from node.execution.host.plugin_host import PluginHost
 from tests.plugins.sql.writing.warehouse import SERVERS, Warehouse, open_warehouse
@@ -135,6 +136,49 @@ async def test_a_trigger_that_skips_rows_is_reported(
     assert db.execute_script("SELECT id FROM t") == [(id_,) for id_ in stored]
     warnings = [warning for report in db.reports for warning in report.counts.warnings]
     assert any("may skip new rows" in warning for warning in warnings) == (2 not in stored)
+    assert bool(list_trigger_gaps(db)) == (2 not in stored)
+
+
+def list_trigger_gaps(db: Warehouse) -> list[str]:
+    return [text for report in db.reports for text in list_gaps(report.counts.notices) if "changed-by-trigger" in text]
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("server", ["postgresql", "sqlite"])
+async def test_a_trigger_is_a_gap_only_when_it_has_skipped_a_row(
+    request: pytest.FixtureRequest, tmp_path: Path, server: str, mode: str
+) -> None:
+    db = open_warehouse(request, tmp_path, server)
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY)")
+    skip = {"postgresql": "IF NEW.id = 9 THEN RETURN NULL;END IF", "sqlite": "SELECT RAISE(IGNORE) WHERE NEW.id = 9"}
+    create_trigger(db, skip[server])
+    for ids in ((1, 2), {"append": (3, 4), "upsert": (2, 3, 3), "replace": (2, 3)}[mode]):
+        assert (await db.load_batches(make_rows(*ids), **MODES[mode])).error == ""
+    assert list_trigger_gaps(db) == []
+
+    await db.load_batches(make_rows(8, 9), **MODES[mode])
+    assert list_trigger_gaps(db)
+
+
+@pytest.mark.parametrize("server", SERVERS[:3])
+async def test_a_replaced_table_is_compared_if_it_has_a_trigger(
+    request: pytest.FixtureRequest, tmp_path: Path, server: str
+) -> None:
+    db = open_warehouse(request, tmp_path, server)
+    db.execute_script("CREATE TABLE t (id int PRIMARY KEY, mail varchar(9))")
+    if server == "sqlite":
+        update = "UPDATE t SET mail = lower(mail) WHERE id = NEW.id"
+        db.execute_script(f"CREATE TRIGGER g AFTER INSERT ON t BEGIN {update};END")
+    else:
+        create_trigger(
+            db, "NEW.mail := lower(NEW.mail)" if server == "postgresql" else "SET NEW.mail = lower(NEW.mail)"
+        )
+    await db.load_batches(make_rows(1, 2, mail="ada"), mode="replace")
+    assert list_trigger_gaps(db) == []
+
+    await db.load_batches(make_rows(1, mail="Ada"), mode="replace")
+    assert db.execute_script("SELECT mail FROM t") == [("ada",)]
+    assert "differs from its source in mail because of the trigger g" in list_trigger_gaps(db)[0]
 
 
 @pytest.mark.parametrize("server", SERVERS[:3])
