@@ -130,6 +130,14 @@ class TracksNewestRows(Capability):
         """
 
 
+class VerifiesFilledTables(Capability):
+    """The sink can tell the tables that were emptied or dropped from those that have lost only some rows."""
+
+    @abstractmethod
+    async def verify_filled_tables(self, task: str) -> str:
+        """Do what `verify_published` does, but ignore the tables that a mirror loads again because they are empty."""
+
+
 class SmallStream(NamedTuple):
     """All records that a run collects of a stream. `shard`: its only shard, which cannot be run.
 
@@ -569,5 +577,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites,
+    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites, VerifiesFilledTables,
 )  # fmt: skip

@@ -76,8 +76,7 @@ async def test_each_fault_stops_its_table_until_its_remedy(task: Replication) ->
         await task.run_task("ALTER TABLE named RENAME mail TO email")
     assert task.list_differences() == [*await read_stops(task)] == ["locked"]
     task.sink.run("DROP FUNCTION refuse CASCADE", "DROP TABLE healthy")
-    with pytest.raises(RunFailed, match="published rows are missing: table 'healthy'"):  # a gap, though it is mended
-        await task.run_task(insert_rows(4))
+    await task.run_task(insert_rows(4))
     assert (task.list_differences(), await read_stops(task)) == ([], {})
     await task.run_task(insert_rows(5))
     assert task.sink.fetch_rows(STAGING) == [{"count": 0}]
@@ -136,3 +135,16 @@ async def test_a_fault_of_the_whole_sink_stops_no_table_but_a_new_type_does(task
     await task.client.control_task("follow", "run", {"full_refresh": True, "streams": ["widened"]}, yes=True)
     await task.client.wait("follow", timeout=120)
     assert task.list_differences(query) == []
+
+
+@pytest.mark.parametrize("loss", ["", "DELETE FROM named WHERE id = 1"])
+async def test_a_dropped_copy_is_no_gap_and_hides_none(task: Replication, loss: str) -> None:
+    await task.run_task("".join(map(CREATE.format, TABLES)) + insert_rows(2))
+    task.sink.run("DROP TABLE checked", *filter(None, [loss]))
+    if loss:
+        with pytest.raises(RunFailed, match="published rows are missing: table 'named'"):
+            await task.run_task(insert_rows(3))
+    else:
+        await task.run_task("DELETE FROM checked WHERE id <> 1")
+        await task.run_task(insert_rows(3))
+    assert task.list_differences() == (["named"] if loss else [])

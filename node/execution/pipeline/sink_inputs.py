@@ -11,7 +11,9 @@ from typing import Literal
 import msgspec
 
 from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import LOST_ROWS
+from collect_node._plugin.tables import choose_on_delete
 from collect_node.plugin import Permanent, SinkHistory, Verifiable
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
@@ -28,7 +30,7 @@ from node.execution.pipeline.provenance import can_delete_by_key, needs_provenan
 from node.execution.pipeline.task_identity import IdentityAuthor, TaskIdentity, decode_identity, hash_transforms
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
-from plugins.catalog.capabilities import TracksNewestRows, require_capability
+from plugins.catalog.capabilities import TracksNewestRows, VerifiesFilledTables, require_capability
 from plugins.shared.tables.row_marks import RowCheck
 from state.facts import FIRST_RUN
 
@@ -379,7 +381,7 @@ async def _find_missing_records(
     """Describe the published records that the sink has lost; "" if there are none, or if `accept` accepts the loss.
 
     If a change stream mirrors several tables, a loss gives a gap and an alert, and the result is "", so that the
-    other tables go on.
+    other tables go on. A table that was emptied or dropped is no gap if this run loads it again.
     """
     spec = info.spec
     if not (info.follows_log and holds_mirror(spec, info.registry) and has_several_streams(spec, info.source_class)):
@@ -392,12 +394,25 @@ async def _find_missing_records(
             raise
         return ""
 
+    if missing and _reloads_emptied_tables(info) and isinstance(sink, VerifiesFilledTables):
+        emptied = missing
+        missing = await sink.verify_filled_tables(task)
+        if not missing:
+            notices.report(as_note(f"{emptied}, so it is loaded again"))
+
     if missing:
         text = describe_missing_rows(info, missing)
         notices.report(LOST_ROWS.attach(text))
         if info.job.key.kind != JobKind.PUBLISH:
             await notices.raise_alert(text, critical=True)
     return ""
+
+
+def _reloads_emptied_tables(info: JobInfo) -> bool:
+    """Check whether a new load is still to come, and restores a mirror. It cannot bring back kept deleted rows."""
+    sinks = info.spec.sink
+    equals_source = len(sinks) == 1 and choose_on_delete(sinks[0].get("on_delete"), changes=True) == "delete"
+    return equals_source and info.job.key.kind != JobKind.PUBLISH
 
 
 def describe_missing_rows(info: JobInfo, missing: str) -> str:

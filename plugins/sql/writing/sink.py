@@ -82,6 +82,7 @@ from plugins.catalog.capabilities import (
     RunsSql,
     ScopePart,
     TracksNewestRows,
+    VerifiesFilledTables,
 )
 from plugins.shared.tables.definitions import Definitions
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
@@ -202,6 +203,7 @@ class SqlSink(
     TracksNewestRows,
     DeletesByKey,
     DiscardsRuns,
+    VerifiesFilledTables,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -707,6 +709,11 @@ class SqlSink(
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         return await (await self._get_verifier(task)).verify_published(accept=accept)
+
+    async def verify_filled_tables(self, task: str) -> str:
+        verifier = await self._get_verifier(task)
+        await self._ownership.refresh_claims()
+        return await verifier.verify_filled_tables(lambda name: self._ownership.has_claim(name, TableClaim.ERASED))
 
     async def check_rows(self, task: str, generation: int) -> RowCheck:
         name = self.options.table

@@ -11,7 +11,7 @@ that a larger table was restored.
 import contextlib
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 
 import msgspec
 
@@ -82,6 +82,16 @@ class SqlVerifier(SinkPart):
             counts = await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update)
             for name, expected in counts:
                 if loss := await self._describe_loss(name, await self._count_rows(name), expected):
+                    return loss
+            return ""
+
+    async def verify_filled_tables(self, was_erased: Callable[[str], bool]) -> str:
+        """See `VerifiesFilledTables`. A table with erased rows is not loaded again, so its loss counts."""
+        async with self.db.transaction():
+            for name, expected in await self.state.select_rows(COUNTS, "name, min_rows", self.db.for_update):
+                rows = await self._count_rows(name)
+                is_reloaded = not rows and not was_erased(name)
+                if not is_reloaded and (loss := await self._describe_loss(name, rows, expected)):
                     return loss
             return ""
 

@@ -68,6 +68,19 @@ def test_tables_are_added_refreshed_and_dropped(shop: str) -> None:
     assert (query_mirror("SELECT n FROM a"), run_psql(shop, LEFT)) == ([], slots)
 
 
+@pytest.mark.parametrize("loss", ["DROP TABLE a", "DELETE FROM a"])
+def test_a_table_that_is_loaded_again_is_no_gap(shop: str, loss: str) -> None:
+    run_psql(shop, "INSERT INTO a VALUES (2), (3); INSERT INTO b VALUES (2), (3)")
+    copy = (shop, "m.db", "--keep-slot")
+    catch_up(*copy)
+    query_mirror(loss)
+    run_psql(shop, "DELETE FROM a WHERE n = 3")
+    output = catch_up(*copy)
+    assert "so it is loaded again" in output
+    assert "lost-rows" not in output + catch_up(*copy)
+    assert query_mirror("SELECT n FROM a") == [1, 2]
+
+
 @pytest.mark.parametrize("sink", ["out/", "delta:out/", "iceberg:out/"])
 def test_two_hosts_take_turns(shop: str, sink: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     with follow_source(shop, sink, "--keep-slot"):
