@@ -14,8 +14,10 @@ import duckdb
 import pytest
 import pytest_asyncio
 
+from collect_node import ProblemError
 from collect_node.schema.sites import SiteTask
 from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.commands import run_collect
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
 
@@ -603,3 +605,28 @@ async def test_a_first_refresh_and_a_reload_remove_filtered_rows(shops: Shops) -
     run_sql(till, "UPDATE sales SET price = 0 WHERE id = 3")
     await shops.mesh.client.control_task(task, "run", {"reload": True}, site="bern", yes=True)
     await wait_for_ids(4, 5, 6)
+
+
+async def test_a_gap_in_the_sink_is_shown_with_its_remedy(shops: Shops) -> None:
+    site = await shops.open_shop("gap")
+    columns = "_site TEXT, id INTEGER, item TEXT, price REAL, PRIMARY KEY (_site, id)"
+    run_sql(shops.warehouse, f"CREATE TABLE kept ({columns})")
+    skip = "SELECT RAISE(IGNORE) WHERE NEW.id = 2"
+    run_sql(shops.warehouse, f"CREATE TRIGGER skip BEFORE INSERT ON kept BEGIN {skip}; END")
+    shops.sell(site, 3)
+    task = await shops.submit("kept", shops.build_sink("kept", mode="upsert", key=["id"]), **INCREMENTAL)
+    await shops.mesh.wait_for_report("gap", task, lambda seen: "changed-by-trigger" in str(seen.warnings))
+
+    # Later deliveries have notices of their own, which must not take the place of the gap.
+    run_sql(shops.warehouse, "DROP TRIGGER skip")
+    run_sql(shops.warehouse, "CREATE TRIGGER idle BEFORE INSERT ON kept BEGIN SELECT RAISE(IGNORE) WHERE 0; END")
+    shops.sell(site, 1)
+    await shops.wait_until_equal(lambda: shops.read_table("kept")[-1:], lambda: shops.read_sales()[-1:])
+    await shops.wait_for_buffer(site, task)
+    for command in ("show", "why"):
+        output = (await run_collect(shops.mesh.node, command, task)).stdout
+        assert re.search(r"let the trigger raise an error.*expect\.dismiss", output), output
+
+    report = {"source": {"plugin": "jsonl", "path": "a.jsonl"}, "sink": {"plugin": "jsonl", "path": "report"}}
+    with pytest.raises(ProblemError, match="runs at sites"):
+        await shops.mesh.client.submit({"name": "after-gap", "after": [task], **report})

@@ -168,9 +168,10 @@ class Refusal(msgspec.Struct, tag=14, array_like=True):
 
 
 class SinkNotice(msgspec.Struct, tag=15, array_like=True):
-    """A warning of the sink, for example about values that it has changed."""
+    """A warning of the sink, for example about values that it has changed. `gap`: the gaps among them, if any."""
 
     text: str
+    gap: str = ""
 
 
 class TableRefused(msgspec.Struct, tag=21, array_like=True):

@@ -482,12 +482,13 @@ class _ReceivedRun:
 
     async def _report_notices(self) -> None:
         # The run has ended at the site, and cannot become "partial" any more.
-        for gap in self._plugins.notices.take_new_gaps():
+        gaps = self._plugins.notices.take_new_gaps()
+        for gap in gaps:
             await self._plugins.notices.raise_alert(f"site {self._plugins.info.job.site}: {gap}", critical=True)
         if notices := self._plugins.notices.take_notices():
             changed = [f"{reason} ({format_count(count, 'value')})" for reason, (count, *_) in notices.changed.items()]
             if text := "; ".join((*notices.warnings, *changed)):  # a site keeps only the last notice of a stream
-                self._session.send(wire.SinkNotice(text))
+                self._session.send(wire.SinkNotice(text, "; ".join(gaps)))
 
     async def publish(self, publish: wire.Publish) -> None:
         """Publish the run in the sink, and confirm that to the site."""

@@ -158,6 +158,9 @@ class Log(msgspec.Struct, kw_only=True):
     refused: int = 0
     notice: str = ""
     notice_at: float | None = None
+    gap: str = ""
+    """The last gap that the sink has reported. It is kept apart, so that a later notice does not hide it."""
+    gap_at: float = 0.0
 
     def is_staged(self, shard: BufferedShard) -> bool:
         """Check whether the run of a shard replaces all rows when it is published. A replay never does."""
@@ -469,7 +472,9 @@ class Buffer:
     def record_answer(self, key: LogKey, answer: Committed | Published | SinkNotice) -> bool:
         """Delete the entries that the sink has confirmed. Returns False if the log does not have the last of them."""
         if isinstance(answer, SinkNotice):
-            self.update_log(key, notice=answer.text, notice_at=time.time())
+            now = time.time()
+            gap = {"gap": answer.gap, "gap_at": now} if answer.gap else {}
+            self.update_log(key, notice=answer.text, notice_at=now, **gap)
             return True
         if not self.has_entry(key, answer.id):
             return False

@@ -47,6 +47,8 @@ from sharding.ownership import NO_TOKEN
 from state.facts import make_shard_key
 from state.storage.cipher import Undecryptable
 
+GAP_LIFE = 7 * 86_400
+"""Seconds for which a gap is reported beside later notices. The main mesh shows a notice for as long."""
 T = TypeVar("T")
 MAX_SESSIONS = 2
 MAX_ENTRIES = 500
@@ -831,4 +833,9 @@ def _sum_logs(logs: list[tuple[str, Log, DeliveryFailed | None]]) -> Backlog:
     if log.notice:
         backlog.notice = name_stream(stream, log.notice)
         backlog.notice_at = log.notice_at
+
+    stream, log, _ = max(logs, key=lambda item: item[1].gap_at)
+    is_recent = time.time() - log.gap_at < GAP_LIFE
+    if log.gap and is_recent and log.gap not in backlog.notice:
+        backlog.notice = f"{name_stream(stream, log.gap)}; also, {backlog.notice}"
     return backlog
