@@ -66,6 +66,8 @@ REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer kn
 REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task has already appended")
 EMPTY_FILE = _define_doubt("empty-file", "one of several files is empty, but had rows in the earlier result")
 PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copied part has changed")
+UNCLEAR_LAYOUT = _define_doubt("unclear-layout", "a file seems to have a title above its header, or several tables")
+UNCOMPUTED_FORMULAS = _define_doubt("uncomputed-formulas", "a workbook has formulas without a stored result")
 NEWER_METADATA = _define_doubt("newer-metadata", "an Iceberg table has a newer version than its hint file names")
 
 # Tables
@@ -88,6 +90,7 @@ STALE_ROWS = _define_gap("stale-rows", "after a full refresh, the copy keeps row
 BOUNDARY_ROWS = _define_gap("boundary-rows", "too many rows have the highest cursor value to tell new ones from them")
 RETURNED_ROWS = _define_gap("returned-rows", "rows that on_delete has removed are back in the source, but not copied")
 CHANGED_BY_TRIGGER = _define_gap("changed-by-trigger", "a trigger has changed the rows of the copy")
+UNCHECKED_DOWNLOAD = _define_gap("unchecked-download", "a stored file may be out of date, because its download failed")
 UNFILLED_COLUMNS = _define_gap("unfilled-columns", "new columns are NULL in earlier rows, until a reload")
 UNCOMMITTED_CHANGES = _define_gap("uncommitted-changes", "the last changes of a run are not in its table yet")
 

@@ -130,6 +130,14 @@ class TracksNewestRows(Capability):
         """
 
 
+class VerifiesFilledTables(Capability):
+    """The sink can tell the tables that were emptied or dropped from those that have lost only some rows."""
+
+    @abstractmethod
+    async def verify_filled_tables(self, task: str) -> str:
+        """Do what `verify_published` does, but ignore the tables that a mirror loads again because they are empty."""
+
+
 class SmallStream(NamedTuple):
     """All records that a run collects of a stream. `shard`: its only shard, which cannot be run.
 
@@ -579,4 +587,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
     ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites, AnnouncesEnd,
+    VerifiesFilledTables,
 )  # fmt: skip
