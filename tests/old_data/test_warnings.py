@@ -23,6 +23,11 @@ def make_task(*warnings: str, error: str | None = None, **fields: object) -> Tas
         ("rows may be missing: records selects nested lists, and more says that", "stop", "nested-pages"),
         ("table t had values in note, which this task does not write, and they were lost with", "stop", "lost-values"),
         ("up to 3 messages of t expired before they were read (offsets 1 to 3", "end as partial", "lost-messages"),
+        ("a.csv: the table seems to begin in line 2; if so, set skip_lines = 1", "stop", "unclear-layout"),
+        ("a.xlsx, sheet A: null is read for 2 formulas without a stored result", "stop", "uncomputed-formulas"),
+        ("follow = ['/shop/*'] matches no new link, so only the pages in urls", "stop", "unmatched-selector"),
+        ("a trigger of table t may skip new rows, which then count", "end as partial", "changed-by-trigger"),
+        ("stored files such as a.pdf were kept, but may be out of date", "end as partial", "unchecked-download"),
     ],
 )
 def test_a_warning_that_now_stops_is_listed_with_its_line(warning: str, outcome: str, name: str) -> None:

@@ -35,7 +35,9 @@ _WARNINGS = {
     outcomes.CRAWL_LIMIT: "a list was not followed further after",
     outcomes.INCOMPLETE_PAGE: r"pages (such as \S+ )?may be incomplete|cannot visit a route after a #, and starts",
     outcomes.ERROR_DOWNLOAD: r"downloads such as \S+ are web pages",
-    outcomes.UNMATCHED_SELECTOR: r"finds nothing in (any page|[\d,]+ pages?)|no row has a value for",
+    outcomes.UNMATCHED_SELECTOR: (
+        r"finds nothing in (any page|[\d,]+ pages?)|no row has a value for|follow = \['/.* matches no new link"
+    ),
     outcomes.REPEATED_ITEMS: "the last crawl is no longer known",
     outcomes.REPEATED_FILE: "has rows that equal those of a replaced|files that were collected have been replaced",
     outcomes.PARTIAL_FILE: "its beginning as a row; remove",
@@ -55,7 +57,7 @@ _WARNINGS = {
     outcomes.REPEATED_RUN: "rows are stored twice, because the function|has ended early, so the messages",
     outcomes.LOST_MESSAGES: (
         r"expired before they were read|was created anew (\(its id|during)|went back to offset"
-        r"|a partition of \S+ went back|trimmed past the last entry"
+        r"|a partition of \S+ went back|trimmed past the last entry|entries up to the id \d{1,12}-"
     ),
     outcomes.LOST_ROWS: "unless the task loads it again by itself",
     outcomes.INCOMPLETE_FOLDER: "has written this folder was incomplete",
@@ -67,7 +69,7 @@ _WARNINGS = {
         "|has rows from elsewhere, so it keeps|that this source lacks: on_delete|not reported as deleted"
     ),
     outcomes.STALE_ROWS: "rows of a run that never finished|an upsert into MongoDB does not remove",
-    outcomes.CHANGED_BY_TRIGGER: "differs from its source in .* because of",
+    outcomes.CHANGED_BY_TRIGGER: "differs from its source in .* because of|may skip new rows|so the copy may differ",
     outcomes.UNCHECKED_DOWNLOAD: "were kept, but may be out of date(?!.* answers (404|410))",
     outcomes.UNCOMMITTED_CHANGES: "the last changes (cannot be committed|are not in the tables yet)",
 }
