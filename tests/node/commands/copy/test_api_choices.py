@@ -21,7 +21,8 @@ LINE = "rows: results; pages: page={page}; times: at"
 
 class Api(ThreadingHTTPServer):
     ids = range(7)
-    has_total = True
+    is_log = False
+    """Its rows are numbered versions, and it gives no total."""
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -33,7 +34,10 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response_only(200)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
-        total = {"total": len(rows)} if self.server.has_total else {}
+        total = {"total": len(rows)}
+        if self.server.is_log:
+            rows = [row | {"version": number} for number, row in enumerate(rows)]
+            total = {}
         self.wfile.write(json.dumps({**total, "results": rows[3 * page - 3 : 3 * page]}).encode())
 
 
@@ -85,7 +89,7 @@ def test_a_task_is_saved_although_its_api_is_out_of_reach() -> None:
 @pytest.mark.parametrize(("ids", "is_proposed"), [([*range(8)], True), ([*range(7), 1], False)])
 def test_a_key_is_proposed_only_if_no_page_repeats_an_id(api: Api, ids: list[int], is_proposed: bool) -> None:
     api.ids = ids
-    api.has_total = False
+    api.is_log = True
     url = f"http://127.0.0.1:{api.server_port}/t?page={{page}}"
     result = read_result(url, f"keys{is_proposed}.db", "--set", "source.records=results")
     assert (result.rows, any("looks like a key" in note for note in result.notes)) == (8, is_proposed)

@@ -126,7 +126,7 @@ def test_keys_cursors_and_functions_see_the_text(api: Api) -> None:
     for _ in range(2):
         read_result(*command, "--transform", "steps.py:cut")
 
-    assert api.queries[-1] == {"since": "2024-01-31T09:55:00.50+02:00"}  # the overlap
+    assert api.queries[-1] == {"since": "2024-01-31T09:54:59.50+02:00"}  # the overlap, and a second
     assert read_duckdb_types() == {"slot": "VARCHAR", "at": "TIMESTAMP WITH TIME ZONE", "zone": "VARCHAR"}
     with duckdb.connect("out.duckdb") as db:
         assert db.sql("SELECT zone FROM t").fetchall() == [("+02:00",)] * 2
