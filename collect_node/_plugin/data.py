@@ -5,7 +5,7 @@ import datetime as dt
 import enum
 import itertools
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, overload
 from urllib.parse import unquote
 
@@ -261,9 +261,13 @@ def is_reload_record(batch: Batch) -> bool:
 
 def list_batch_fields(batch: Batch) -> list[str]:
     """List the fields that the schema or any record of a batch has."""
-    records = () if isinstance(batch.records, EncodedRows) else batch.records
-    shapes = [records.table.column_names] if isinstance(records, Columns) else dict.fromkeys(map(tuple, records))
-    return list(dict.fromkeys(itertools.chain(batch.schema.index_fields(), *shapes)))
+    records = batch.records
+    shapes: Iterable[Iterable[str]]
+    if type(records) is list or not isinstance(records, EncodedRows | Columns):  # the second test is slow
+        shapes = dict.fromkeys(map(tuple, records))
+    else:
+        shapes = [records.table.column_names] if isinstance(records, Columns) else []
+    return list(dict.fromkeys(itertools.chain([field.name for field in batch.schema.fields], *shapes)))
 
 
 class TransformNames(msgspec.Struct, frozen=True, kw_only=True):

@@ -188,6 +188,8 @@ class RunCommit:
         accepts_history: Takes the sink's history, and whether it has lost published rows. False: decline the run.
         build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
         build_plan: Returns the position of a second shard "plan", or None. Call it after reporting any notices.
+        model: If set, the commits with the same one differ only in their task, stream, records and position. So a sink
+            may decide once for all those whose tasks it does not know yet.
 
     """
 
@@ -202,6 +204,7 @@ class RunCommit:
     accepts_history: Callable[[SinkHistory, bool], bool]
     build_identity: Callable[[str], str]
     build_plan: Callable[[], Position] = lambda: None
+    model: "RunCommit | None" = None
 
 
 class InspectedTable(NamedTuple):

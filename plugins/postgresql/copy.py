@@ -189,7 +189,7 @@ def quote_literal(value: Any) -> str:
     """Write a value as a literal without a type, which means the same whatever the server's settings are."""
     if value is None:
         return "NULL"
-    text = to_text(value if isinstance(value, str) else to_json_value(value))
+    text = value if isinstance(value, str) else to_text(to_json_value(value))
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 

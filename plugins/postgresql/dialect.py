@@ -345,7 +345,7 @@ class Postgresql(ServerDatabase):
 
     def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
         first, *rest = statement.split(PLACEHOLDER)
-        text = first + "".join(_format_parameter(value) + part for value, part in zip(values, rest, strict=True))
+        text = first + "".join([_format_parameter(value) + part for value, part in zip(values, rest, strict=True)])
         if PLACEHOLDER in text:  # it would end the script early
             raise Permanent(f"{self.label}: a name holds a NUL character, which PostgreSQL cannot store", code="value")
         return text

@@ -220,6 +220,7 @@ class ShapeLease:
             needs_fingerprint=False,
             accepts_history=model.accepts_history,
             build_identity=self._build_identity,
+            model=model,
         )
 
     def _build_identity(self, fingerprint: str) -> str:

@@ -6,6 +6,7 @@ any time from storing a task's rows again.
 """
 
 import base64
+import functools
 import re
 import zlib
 from collections.abc import Iterable
@@ -31,6 +32,7 @@ def parse_task_place(task: str) -> TaskPlace | None:
     return TaskPlace(match[1], int(match[2], 16)) if match else None
 
 
+@functools.lru_cache(maxsize=1024)  # a group commit asks three times for each of its tasks
 def locate_receipt(task: str) -> TaskPlace | None:
     """Do what `parse_task_place` does, for a database, which lists a submission among its tasks under a special name.
 
@@ -47,7 +49,10 @@ class Receipts:
         self._bitmaps: dict[str, int] = {}
 
     def find_state(self, number: int) -> str | None:
-        return next((state for state, bitmap in self._bitmaps.items() if bitmap >> number & 1), None)
+        for state, bitmap in self._bitmaps.items():
+            if bitmap >> number & 1:
+                return state
+        return None
 
     def list_states(self) -> list[str]:
         return list(self._bitmaps)
@@ -58,9 +63,9 @@ class Receipts:
 
     def add_receipt(self, number: int, state: str, fields: Iterable[str]) -> None:
         """Record a state and the written fields. Each field has a bitmap, because documents combine them freely."""
-        self.add_state(number, state)
-        for field in fields:
-            self.add_state(number, _FIELD_PREFIX + field)
+        bit = 1 << number
+        for part in (state, *[_FIELD_PREFIX + field for field in fields]):
+            self._bitmaps[part] = self._bitmaps.get(part, 0) | bit
 
     def pop_receipt(self, number: int) -> tuple[str, list[str]] | None:
         """Forget a task, and return what `add_receipt` has recorded."""

@@ -532,6 +532,7 @@ class _SharedLoad(_Load):
         context = replace_internal(first.commit.plugin, report_columns=report_columns, report_times=lambda _: None)
         super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
         self.commits = [first.commit]
+        self._written_columns: dict[frozenset[str], list[str]] = {}
         if first.schema is not None:
             self.writer.runs = self.runs
 
@@ -546,7 +547,9 @@ class _SharedLoad(_Load):
         written = self.claims.get((self.name, TableClaim.WROTE), set())
         if run.schema is None:  # all runs have the same fields
             return sorted(written)
-        return sorted(written.intersection(map(self.writer.db.fold_case, run.fields)))
+        if run.fields not in self._written_columns:
+            self._written_columns[run.fields] = sorted(written.intersection(map(self.writer.db.fold_case, run.fields)))
+        return self._written_columns[run.fields]
 
     def blame_runs(self, error: Permanent | RecordError | RecordsRefused) -> None:
         if isinstance(error, RecordsRefused):
@@ -646,7 +649,7 @@ class GroupCommit:
                     await self.store_runs(commits[half:])
                 return
 
-            self.stored.update(commit for load in loads for commit in load.commits)
+            self.stored.update(*[load.commits for load in loads])
             commits = later
 
     async def _fit_runs(self, load: _SharedLoad, runs: Sequence[TableRun]) -> set[RunCommit]:
@@ -668,6 +671,7 @@ class GroupCommit:
         shared: dict[Hashable, _SharedLoad] = {}
         later = []
         occupied = set()
+        kinds: dict[Hashable, WriteKind | None] = {}
         for (task, name), state in states.items():
             commit = by_key[task, name]
             if name in occupied:
@@ -675,7 +679,10 @@ class GroupCommit:
                 continue
 
             table = tables.get(name)
-            kind = choose_write_kind(commit, state, columns.get(name, ()), self._rows[_get_part(commit)])
+            case = commit.model or commit, id(state), commit.run.records > 0
+            if case not in kinds:
+                kinds[case] = choose_write_kind(commit, state, columns.get(name, ()), self._rows[_get_part(commit)])
+            kind = kinds[case]
             has_staging_table = not tables.keys().isdisjoint(state.staging)
             belongs_to_extension = table and table.user_rows
             if not kind or has_staging_table or belongs_to_extension:
@@ -756,7 +763,8 @@ class GroupCommit:
             [staged] = await db.gather(db.catalog.describe_tables(self.schema, staging))
             tables = {**tables, **staged}
 
-        counted = {_get_part(by_key[key]) for key, state in states.items() if not _is_joining(by_key[key], state)}
+        cases = {(by_key[key].model or by_key[key], id(state)): (by_key[key], state) for key, state in states.items()}
+        counted = {_get_part(commit) for commit, state in cases.values() if not _is_joining(commit, state)}
         self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
         return states, tables
 

@@ -4,11 +4,10 @@ The table must end as if their runs had written one after the other. So a run ne
 records lack: an upsert keeps the stored value there, and a new row gets the default.
 """
 
-import dataclasses
-from collections import Counter
+import operator
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
-from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from collect_node._data import types
@@ -19,9 +18,10 @@ from collect_node.plugin import Batch, Field, RecordError, Schema
 from plugins.catalog.capabilities import RunCommit
 from plugins.sql.writing.writer import TableWrite, find_last_rows, list_row_keys
 
+_get_removes = operator.attrgetter("removes")
 
-@dataclasses.dataclass(eq=False)
-class TableRun:
+
+class TableRun(msgspec.Struct, eq=False):
     """A run that joins a table.
 
     Attributes:
@@ -46,7 +46,7 @@ class TableRun:
         return self.commit.plugin.options.table, rows, shard.reports_deletes, shard.mode, *shard.key
 
 
-class RunRow(NamedTuple):
+class RunRow(msgspec.Struct, frozen=True):
     """A row of a merged write. `absent`: the fields of the write that its run lacks."""
 
     place: int
@@ -63,10 +63,10 @@ def describe_run(commit: RunCommit, columns: Collection[str]) -> TableRun:
         return field.type != types.NULL and (field.name not in columns or field.type == types.JSON)
 
     batches = [replace(batch, records=list(batch.records)) for batch in commit.batches if batch.records]
-    fields = frozenset(field for batch in batches for field in list_batch_fields(batch))
+    fields = frozenset[str]().union(*map(list_batch_fields, batches))
     schemas = {Schema(tuple(filter(is_decisive, batch.schema.fields)), batch.schema.key) for batch in batches}
 
-    deletes = CHANGE in fields or any(batch.removes for batch in batches)
+    deletes = CHANGE in fields or any(map(_get_removes, batches))
     if deletes or len(schemas) > 1 or any(map(is_empty_stream, commit.batches)):
         return TableRun(commit, batches, fields, None)
     return TableRun(commit, batches, fields, next(iter(schemas), Schema()))
@@ -116,18 +116,18 @@ def plan_rounds(
 
     row_keys = list_row_keys(write, key)
     last_of_run = {pair: place for place, pair in enumerate(zip(owners, row_keys, strict=True))}
-    earlier = Counter[Hashable]()
+    earlier: dict[Hashable, int] = {}
     rounds: dict[int, list[int]] = {}
     for (_, row_key), place in last_of_run.items():
-        rounds.setdefault(earlier[row_key], []).append(place)
-        earlier[row_key] += 1
+        number = earlier[row_key] = earlier.get(row_key, -1) + 1
+        rounds.setdefault(number, []).append(place)
     return [[rows[place] for place in find_last_rows(row_keys, places)] for places in rounds.values()]
 
 
 def split_round(write: TableWrite, rows: Sequence[RunRow], padded: frozenset[str] = frozenset()) -> list[TableWrite]:
     """Return one write for each set of fields. `padded`: the fields that may be NULL for a run that lacks them."""
     parts = []
-    for absent, places in group_pairs((row.absent - padded, row.place) for row in rows).items():
+    for absent, places in group_pairs([(row.absent - padded, row.place) for row in rows]).items():
         values = {field: column for field, column in write.values.items() if field not in absent}
         parts.append(replace(write, values=values, kept=absent).select_rows(places))
     return parts

@@ -138,6 +138,7 @@ class StoredStates:
         """Return the settled sink tables. `locks`: no run can open a published one, and no erasure can change it.
 
         `has_scopes`: the tasks are scopes. They also have the claims of their owner, and see no other writer.
+        The tasks of which a table knows nothing share one state.
         """
         names = {name for _, name in keys}
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
@@ -160,15 +161,13 @@ class StoredStates:
             self.find_known_tasks([key for key in keys if not identities[key]]),
         )
 
-        states = {}
-        for key in keys:
+        def build_state(key: StateKey) -> StoredState | None:
             task, name = key
             history = _build_settled_history(fences[key], identities[key], positions[key])
             # Another value of the option `table`, such as one with `{stream}`, also leads to this table.
-            has_other_sink_table = any(sink_table != name for sink_table, *_ in writers[name])
-            if history is None or has_other_sink_table or key in with_receipt:
-                continue
-            states[key] = StoredState(
+            if history is None or any(sink_table != name for sink_table, *_ in writers[name]):
+                return None
+            return StoredState(
                 add_server_zone(self.db, history),
                 _group_claims(name, claims[key]),
                 staging=[table for (table,) in staging[key]],
@@ -177,7 +176,21 @@ class StoredStates:
                 marks=decode_marks(next((high for run, _, high in positions[key] if run == MARKS_RUN), "")),
                 first_receipt=next((text for (text,) in identities[FIRST_RECEIPT, name]), ""),
             )
-        return states
+
+        named = {(task, name) for name, rows in writers.items() for _, *tasks in rows for task in tasks}
+        states = {}
+        of_new_tasks: dict[str, StoredState | None] = {}
+        for key in keys:
+            _, name = key
+            if key in with_receipt:
+                continue
+            if fences[key] or identities[key] or claims[key] or key in named:
+                states[key] = build_state(key)
+            else:
+                if name not in of_new_tasks:
+                    of_new_tasks[name] = build_state(key)
+                states[key] = of_new_tasks[name]
+        return {key: state for key, state in states.items() if state is not None}
 
     async def find_known_tasks(self, keys: Collection[StateKey]) -> set[StateKey]:
         """Find the tasks of bulk submits that have a receipt or an identity.
