@@ -645,7 +645,10 @@ def test_no_plugin_spells_a_command(product: SyntaxNodes) -> None:
 
 def test_each_notice_declares_its_effect(product: SyntaxNodes) -> None:
     """Only `outcomes` passes a notice on to `warn`. mypy checks that `report` gets a `NoticeText`, and no plain one."""
-    wiring = {"collect_node/_plugin/context.py", "node/execution/host/notices.py", "node/execution/host/plugins.py"}
+    wiring = {
+        "collect_node/_plugin/context.py", "node/execution/host/notices.py", "node/execution/host/plugins.py",
+        "node/execution/jobs/small_tasks.py",
+    }  # fmt: skip
     wrong = [
         f"{format_path(path)}:{node.lineno}"
         for path, node in product

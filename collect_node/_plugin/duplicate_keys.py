@@ -84,8 +84,8 @@ def has_all_members(values: Sequence[object], text: bytes) -> bool:
 
     A dropped member takes a colon with it. Flat objects need not be encoded: it is enough to count the ends of keys.
     """
-    keys = sum(len(value) for value in values if type(value) is dict)
-    if text.count(b'":') == keys and not any(space in text and space + b":" in text for space in _SPACES):
+    keys = sum(map(len, [value for value in values if type(value) is dict]))
+    if text.count(b'":') == keys and not [space for space in _SPACES if space in text and space + b":" in text]:
         return True
     with contextlib.suppress(ValueError, RecursionError):
         return not has_escaped_colon(text) and msgspec.json.encode(values).count(b":") == text.count(b":")

@@ -5,6 +5,7 @@
     levels      walks through the pages, for each record of their parents
     endpoint    one endpoint: builds requests, takes the records out of responses
     options     the options of the source
+    plans       what follows from the options alone; small tasks share it
     sink        the webhook
     client      sends requests: authenticates them and respects the rate limit
 
@@ -47,7 +48,8 @@ Below them:
     urls        builds URLs without changing their spelling
     request     a request, and how errors describe it
     redirects   which redirects are followed, and what their targets may see
-    fetch       one HTTP exchange, with size limits
+    fetch       a response, after its redirects and within the size limits
+    exchange    one request with its time limit, and its errors
     timer       stops the timeout of a request while the node itself makes it wait
     buffering   bounds the memory of the bodies that arrive at the same time
     session     the pooled HTTP session of a process, and the limits on requests
@@ -59,6 +61,6 @@ Files behind a URL, crawls, feeds and catalogs send their requests through this 
 The pages of an API depend on each other, so a run is one shard. A range run has one shard for each part of the range. A
 page is a batch, and the position after it names the next page to request.
 
-May import `plugins.shared`. Only `connector` imports aiohttp when it is loaded, because most worker
+May import `plugins.shared`. Only `connector` and `exchange` import aiohttp when they are loaded, because most worker
 processes never need it.
 """

@@ -105,6 +105,8 @@ def find_matching_rule(response: HttpResponse, rules: Sequence[ResponseRule]) ->
 
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:
     """Return whether the response has records or none. Raises the error that any other response means."""
+    if not rules and response.status == 200:
+        return "accept"
     rule = find_matching_rule(response, rules)
     action = _classify_without_rules(response) if rule is None else rule.action
     if action in ("accept", "ignore"):

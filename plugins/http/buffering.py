@@ -10,7 +10,6 @@ The rows of a body take more memory than the body. So a small task keeps its roo
 import asyncio
 import contextlib
 import functools
-from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -41,54 +40,46 @@ class BodyRoom:
         self._requests = 0
 
     def __enter__(self) -> None:
-        self._token = _body_room.set(self)
+        self._token = body_room.set(self)
 
     def __exit__(self, *_: object) -> None:
-        _body_room.reset(self._token)
+        body_room.reset(self._token)
         self._is_open = False  # a task that the block has started may still see it
-        self._release_room()
+        if self._kept is not None:
+            self._kept.close()
 
-    @contextlib.contextmanager
-    def count_request(self) -> Iterator[None]:
-        self._release_room()
+    def begin_request(self) -> None:
+        """Mark a request, with all its waits, until `end_request`."""
+        if self._kept is not None:
+            self._kept.close()
         self._requests += 1
-        try:
-            yield
-        finally:
-            self._requests -= 1
+
+    def end_request(self) -> None:
+        self._requests -= 1
 
     def keep_room(self, held: contextlib.ExitStack) -> None:
         is_only_request = self._requests == 1
         if self._is_open and is_only_request:
-            self._release_room()
             self._kept = held.pop_all()
 
-    def _release_room(self) -> None:
-        if self._kept is not None:
-            self._kept.close()
 
-
-_body_room = ContextVar[BodyRoom | None]("body_room", default=None)
-
-
-def count_request() -> contextlib.AbstractContextManager[None]:
-    """Mark a request, with all its waits, for the `BodyRoom` of the caller."""
-    room = _body_room.get()
-    return contextlib.nullcontext() if room is None else room.count_request()
+body_room = ContextVar[BodyRoom | None]("body_room", default=None)
+"""The block in which the current asyncio task runs, if any."""
 
 
 async def receive_body(response: "aiohttp.ClientResponse", max_bytes: int) -> bytes:
-    """Read the whole body, within `open_response`. Raises OverflowError above `max_bytes`."""
+    """Read the whole body, within `exchange_request`. Raises OverflowError above `max_bytes`."""
     body = bytearray()
     is_large = (response.content_length or 0) > SMALL_BODY_BYTES
     while not is_large:
-        if not await _read_chunk(response, body, max_bytes):
-            return bytes(body)
+        await _read_chunk(response, body, max_bytes)
         is_large = len(body) > SMALL_BODY_BYTES
+        if not is_large and response.content.at_eof():
+            return bytes(body)
 
     with contextlib.ExitStack() as held:
         await _get_large_bodies(asyncio.get_running_loop()).read_rest(response, body, max_bytes, held)
-        if (room := _body_room.get()) is not None:
+        if (room := body_room.get()) is not None:
             room.keep_room(held)
     return bytes(body)
 

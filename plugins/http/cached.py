@@ -1,6 +1,5 @@
 """Caches responses, and revalidates them with conditional requests."""
 
-import dataclasses
 from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
@@ -80,7 +79,7 @@ async def fetch_through_cache(
         conditions = build_conditional_headers(headers) if request.method == "GET" else {}
         response = await send(msgspec.structs.replace(request, headers={**request.headers, **conditions}))
         if response.status != 304:
-            return dataclasses.replace(response, request=request)
+            return msgspec.structs.replace(response, request=request)
         context.metrics.count("unchanged")
 
         # An unchanged page may have got a link to the next one. With `cache = 0`, only such a change is stored again.

@@ -30,6 +30,7 @@ from plugins.http.graphql import is_graphql_request
 from plugins.http.lists import choose_records, find_columns, find_keyed_row, is_empty_envelope
 from plugins.http.options import Endpoint
 from plugins.http.paging import Paginator
+from plugins.http.plans import EndpointPlan
 from plugins.http.probing import FetchSample, Findings, Prober, Sample
 from plugins.http.records import PageContent, is_single_record
 from plugins.http.selector import Selector
@@ -82,11 +83,14 @@ class Choices:
 
     """
 
-    def __init__(self, stated: Endpoint, report: Callable[[NoticeText], None], findings: Findings) -> None:
+    def __init__(
+        self, stated: Endpoint, plan: EndpointPlan, report: Callable[[NoticeText], None], findings: Findings
+    ) -> None:
         self._stated = stated
         self._findings = findings
         self._report = report
-        self._searching = asyncio.Lock()  # the first pages of several parents arrive at the same time
+        self._search_ended: asyncio.Event | None = None
+        """Set during a search, because the first pages of several parents arrive at the same time."""
         self._has_searched = False
         self._longest = 0
         """The most rows in a first page. A page with fewer is not full."""
@@ -97,7 +101,10 @@ class Choices:
         """The note on a page that looks cut off, although no way to a second one was found."""
         self.advice = ""
         self._is_limit_stated = False
-        self.set_options({})
+        self.options: dict[str, Any] = {}
+        self.endpoint = stated
+        self.paging = plan.paging
+        self.path = plan.path
 
     def set_options(self, options: dict[str, Any]) -> None:
         self.options = options
@@ -124,8 +131,8 @@ class Choices:
         pages = self.options.get("next", self._link)
         for name, placeholder in self.options.get("params", {}).items():
             pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
-        for name, _ in list_settings(self.options.get("body", {}), "body."):
-            pages = f"{pages} as {name}"
+        if "body" in self.options:
+            pages += "".join(f" as {name}" for name, _ in list_settings(self.options["body"], "body."))
         if pages:
             labels.append(f"pages: {pages}")
         elif self._caveat and with_caveats:
@@ -196,43 +203,57 @@ class Choices:
                 code="columns",
             )
 
-    async def choose_paging(self, first: Sample, fetch: FetchSample | None) -> HttpResponse | None:
+    async def choose_paging(
+        self, response: HttpResponse, content: PageContent, envelope: Envelope, fetch: FetchSample | None
+    ) -> HttpResponse | None:
         """Choose how to continue a first page, unless that is settled. Returns the second page if it was requested.
 
         `fetch`: None if no trial requests may be sent.
         """
-        async with self._searching:
-            if self._link or self.advice or not self.paging.is_unstated or first.content.is_whole_document:
-                return None
+        while self._search_ended is not None:
+            await self._search_ended.wait()
+        if self._link or self.advice or not self.paging.is_unstated or content.is_whole_document:
+            return None
 
-            response, content = first
-            envelope = Envelope(response, content)
+        hint = None
+        if envelope.has_hints:
             if link := envelope.find_link():
                 self._link = link.path
                 self._link_option = link.find_selector(response)
                 return None
-
             hint = envelope.find_promise() or envelope.find_token()
-            if content.count > self._longest:
-                self._longest = content.count
-                self._caveat = ""  # the size of an earlier page was not the limit
-            is_full = content.count == self._longest and looks_full(response, content, envelope)
-            if hint is None and (not is_full or asks_for_one_page(response)):
-                return None
 
-            conventions = list_conventions(response, content, envelope, self.path)
-            is_get = response.request.method == "GET"
-            trials = conventions if is_get else [each for each in conventions if each.kind in ("token", "link")]
-            if fetch is not None and (is_get or trials):
-                if second := await self._search(first, fetch, trials, hint):
-                    return second
-                conventions = [each for each in conventions if each not in trials]
-            elif hint is None:
-                self._note_full_page(first)
-
-            if hint is not None and not self.advice:
-                self._write_advice(response, conventions, envelope.find_token())
+        if content.count > self._longest:
+            self._longest = content.count
+            self._caveat = ""  # the size of an earlier page was not the limit
+        is_full = content.count == self._longest and looks_full(response, content, envelope)
+        if hint is None and (not is_full or asks_for_one_page(response)):
             return None
+
+        self._search_ended = ended = asyncio.Event()
+        try:
+            return await self._try_conventions(Sample(response, content), envelope, hint, fetch)
+        finally:
+            self._search_ended = None
+            ended.set()
+
+    async def _try_conventions(
+        self, first: Sample, envelope: Envelope, hint: Hint | None, fetch: FetchSample | None
+    ) -> HttpResponse | None:
+        response, content = first
+        conventions = list_conventions(response, content, envelope, self.path)
+        is_get = response.request.method == "GET"
+        trials = conventions if is_get else [each for each in conventions if each.kind in ("token", "link")]
+        if fetch is not None and (is_get or trials):
+            if second := await self._search(first, fetch, trials, hint):
+                return second
+            conventions = [each for each in conventions if each not in trials]
+        elif hint is None:
+            self._note_full_page(first)
+
+        if hint is not None and not self.advice:
+            self._write_advice(response, conventions, envelope.find_token())
+        return None
 
     def _note_full_page(self, first: Sample) -> None:
         response, content = first

@@ -12,11 +12,11 @@ from yarl import URL
 from collect_node.plugin import CollectError, PluginContext
 from plugins.http import cached
 from plugins.http.answer import classify_response, is_success
-from plugins.http.buffering import count_request
+from plugins.http.buffering import body_room
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_response_size, read_body
 from plugins.http.request import HttpRequest
-from plugins.http.session import RateLimited, require_session, throttle_request
+from plugins.http.session import RateLimited, RequestTurn, require_session
 from plugins.http.sign_in import Auth, Credentials, LoginRefusal, get_auth_session
 from plugins.shared.options.masking import mask_text
 
@@ -62,14 +62,23 @@ class HttpClient:
 
         """
         session = self._session
-        if session is None:
-            return await self._fetch_masked_response(build_request(None), None, check)
-
         credentials = None
         renewals = 0
         while True:
-            credentials = await session.get_credentials(self._send_sign_in, self.context, refused=credentials)
-            response = await self._fetch_masked_response(build_request(credentials), credentials, check)
+            if session is not None:
+                credentials = await session.get_credentials(self._send_sign_in, self.context, refused=credentials)
+            request = build_request(credentials)
+            if request.cache is None:
+                response = await self._send_in_turn(request, check)
+            else:
+                send = functools.partial(self._send_in_turn, check=check)
+                response = await cached.fetch_through_cache(self.context, request, send)
+            if session is None or credentials is None:
+                return await self._echoes.mask_response(response)
+
+            response = await self._echoes.mask_response(
+                response, tokens=credentials.secret_values, user_names=self._list_user_names(request)
+            )
             refusal = await _find_login_refusal(response, find_refusal) if session.max_renewals else None
             if refusal is None:
                 return response
@@ -95,7 +104,7 @@ class HttpClient:
                 results.append(await store(response, blocks))
             return b""
 
-        response = await self._echoes.mask_response(await self._send_throttled_request(request, read=read))
+        response = await self._echoes.mask_response(await self._send_in_turn(request, read=read))
         classify_response(response, (), self.context.clock())
         return results[0]
 
@@ -109,22 +118,9 @@ class HttpClient:
         if url and context.http and not getattr(context.network, "proxy", ""):
             await prewarm_connection(context.http(), url)
 
-    async def _fetch_masked_response(
-        self, request: HttpRequest, credentials: Credentials | None, check: ResponseCheck | None
-    ) -> HttpResponse:
-        send = functools.partial(self._send_throttled_request, check=check)
-        if request.cache is None:
-            response = await send(request)
-        else:
-            response = await cached.fetch_through_cache(self.context, request, send)
-        return await self._echoes.mask_response(
-            response, tokens=credentials.secret_values if credentials else (), user_names=self._list_user_names(request)
-        )
-
     def _list_user_names(self, request: HttpRequest) -> list[str]:
         """List the user and the client of `auth`, unless the task has also placed them in the request."""
-        if self._auth is None:
-            return []
+        assert self._auth is not None
         names = self._echoes.bound_secrets & {self._auth.user, self._auth.client_id}
         if not names:
             return []
@@ -136,30 +132,34 @@ class HttpClient:
 
         That holds only if the token is taken as it is. An expression could cut a quoted secret into harmless pieces.
         """
-        response = await self._send_throttled_request(request)
+        response = await self._send_in_turn(request)
         if response.status < 400 and self._auth is not None and _PLAIN_PATH.fullmatch(self._auth.token_path):
             return response
         basic = request.headers.get("Authorization", "").partition(" ")[2]  # it may hide a secret under two encodings
         return await self._echoes.mask_response(response, tokens=[basic] if response.status >= 400 else [])
 
-    async def _send_throttled_request(
+    async def _send_in_turn(
         self, request: HttpRequest, check: ResponseCheck | None = None, *, read: ReadBody = read_body
     ) -> HttpResponse:
         session = require_session(self.context)
         request = limit_response_size(request, self.context)
         response = None
+        if room := body_room.get():
+            room.begin_request()
         try:
-            with count_request():
-                async with throttle_request(self.context) as report_status:
-                    response = await fetch_response(session, request, self.context.internal.secrets, read=read)
-                    report_status(response.status)
-                    if self.context.permit is not None:
-                        self._raise_rate_limit(response, check)
+            async with RequestTurn(self.context) as turn:
+                response = await fetch_response(session, request, self.context.internal.secrets, read=read)
+                if self.context.permit is not None:
+                    turn.report_status(response.status)
+                    self._raise_rate_limit(response, check)
         except RateLimited:
             if response is None:  # otherwise the caller raises it again, from the masked response
                 raise
+        finally:
+            if room:
+                room.end_request()
         self.context.metrics.count("requests")
-        self.server_time = _read_server_time(response)
+        self.server_time = _parse_date(response.headers.get("Date", ""))
         return response
 
     def _raise_rate_limit(self, response: HttpResponse, check: ResponseCheck | None) -> None:
@@ -179,10 +179,6 @@ async def _find_login_refusal(response: HttpResponse, find_in_body: FindRefusal 
     if find_in_body is None or not is_success(response.request.method, response.status):
         return None
     return await find_in_body(response)
-
-
-def _read_server_time(response: HttpResponse) -> float | None:
-    return _parse_date(response.headers.get("Date", ""))
 
 
 @functools.lru_cache(maxsize=16)  # all responses of one second have the same date

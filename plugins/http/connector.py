@@ -6,7 +6,6 @@ import functools
 import ipaddress
 import socket
 import ssl
-from collections.abc import AsyncIterator
 from typing import Any
 
 import aiohttp
@@ -20,7 +19,7 @@ from collect_node._plugin.hosts import is_allowed_host, normalize_host
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin import Permanent, Retryable
 from plugins.http.buffering import CHUNK_BYTES
-from plugins.http.timer import pause_timeout, request_timer
+from plugins.http.timer import pause_timeout
 from plugins.shared.network.net import (
     NetworkRules,
     Route,
@@ -37,8 +36,6 @@ READ_TIMEOUT = 600.0
 """Seconds that a server may stay silent, for requests that set no timeout of their own."""
 MAX_HEADER_BYTES = 64 << 10
 """Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
-
-_NO_TIMEOUT = aiohttp.ClientTimeout()
 
 
 class FilteringResolver(AbstractResolver):
@@ -96,10 +93,6 @@ class RoutedConnector(aiohttp.TCPConnector):
         return await self._wrap_existing_connection(
             self._factory, req=req, timeout=given[1], sock=sock, ssl=context, server_hostname=host if context else None
         )
-
-
-class ProxyTimeout(TimeoutError):
-    """A request through the proxy of a task has had no answer. The text names the proxy."""
 
 
 class ProxyConnector(RoutedConnector):
@@ -286,44 +279,6 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
         timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=READ_TIMEOUT),
         headers={"User-Agent": "collect-node"},
     )
-
-
-@contextlib.asynccontextmanager
-async def open_response(
-    session: aiohttp.ClientSession, method: str, url: URL, *, seconds: float, is_large: bool = False, **options: Any
-) -> AsyncIterator[aiohttp.ClientResponse]:
-    """Send a request and yield its response, which may be a redirect. `options` go to `session.request`.
-
-    Raises TimeoutError unless the whole response arrives within `seconds`. The wait for a free connection does not
-    count, as it would in aiohttp's total timeout. `is_large`: the limit applies to each part of the response instead.
-    """
-
-    def stop_timer() -> None:
-        with contextlib.suppress(RuntimeError):  # it has expired, or the caller has left
-            timer.reschedule(None)
-
-    limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else _NO_TIMEOUT
-    async with _name_proxy_in_timeout(session), asyncio.timeout(None if is_large else seconds) as timer:
-        outer_timer = request_timer.get()
-        request_timer.set(timer)
-        try:
-            async with await session.request(method, url, allow_redirects=False, timeout=limits, **options) as response:
-                response.content.on_eof(stop_timer)
-                yield response
-        finally:
-            stop_timer()  # a task that the caller has started still sees this timer
-            request_timer.set(outer_timer)  # `reset` would fail if another task closes the caller's generator
-
-
-@contextlib.asynccontextmanager
-async def _name_proxy_in_timeout(session: aiohttp.ClientSession) -> AsyncIterator[None]:
-    """Name the proxy of a task if a request times out, because a silent proxy looks like a silent server."""
-    try:
-        yield
-    except TimeoutError:
-        if isinstance(session.connector, ProxyConnector):
-            raise ProxyTimeout(str(session.connector.proxy)) from None
-        raise
 
 
 async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:

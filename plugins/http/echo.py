@@ -8,11 +8,11 @@ An error response loses every secret and token. A successful response is data, s
 must not see: secrets that are bound to hosts, and tokens that were obtained with them.
 """
 
-import dataclasses
 import functools
 from collections.abc import AsyncGenerator, Iterable
 from typing import TYPE_CHECKING
 
+import msgspec
 from multidict import CIMultiDict
 from yarl import URL
 
@@ -39,10 +39,9 @@ class EchoFilter:
     def __init__(self, context: PluginContext) -> None:
         self._context = context
         self._alerted = False
+        secrets = context.internal.secrets
         self.bound_secrets = frozenset(
-            value
-            for value, hosts in context.internal.secrets.items()
-            if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA
+            {value for value, hosts in secrets.items() if hosts is not None and len(value) >= MIN_LENGTH_IN_DATA}
         )
 
     async def mask_response(
@@ -57,8 +56,10 @@ class EchoFilter:
 
         """
         if response.status < 300:
-            values = self.bound_secrets.difference(user_names).union(tokens if self.bound_secrets else ())
-            values = frozenset(value for value in values if len(value) >= MIN_LENGTH_IN_DATA)
+            if not self.bound_secrets:
+                return response
+            long_tokens = [token for token in tokens if len(token) >= MIN_LENGTH_IN_DATA]
+            values = self.bound_secrets.difference(user_names).union(long_tokens)
             body = await self.mask_success_body(response.body, values)
         else:
             values = frozenset(
@@ -68,7 +69,7 @@ class EchoFilter:
 
         if not values or (body == response.body and not _may_quote_in_head(response, values)):
             return response  # a copy would parse its body again
-        return dataclasses.replace(
+        return msgspec.structs.replace(
             response,
             body=body,
             reason=mask_text(response.reason, values),
@@ -116,8 +117,8 @@ def _may_quote_in_head(response: HttpResponse, values: frozenset[str]) -> bool:
     """Check whether any part of a response but its body may need a mask."""
     if response.links:
         return True
-    texts = (response.reason, response.url.raw_path, response.url.raw_query_string, *response.headers.values())
-    return any(_mask_header(text, values) != text for text in texts)
+    texts = [response.reason, response.url.raw_path, response.url.raw_query_string, *response.headers.values()]
+    return texts != [_mask_header(text, values) for text in texts]
 
 
 def _mask_body(body: bytes, values: frozenset[str]) -> bytes:

@@ -62,6 +62,11 @@ class EmptyPages:
             Permanent: If a first page has no rows, and another code than the pages with rows.
 
         """
+        if content.items and not isinstance(response.document, dict):  # it has no code
+            if is_first:
+                await self._usual.record_page(response.document)
+            return content
+
         # What the option `records` finds is data, unless it is the envelope itself or its empty field for the data.
         envelope = read_status_envelope(response.document) if len(content.items) <= 1 else None
         if envelope is not None and content.items and not (content.is_whole_document or envelope.has_data_field):

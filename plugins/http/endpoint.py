@@ -3,7 +3,7 @@
 import asyncio
 import functools
 import re
-from collections.abc import Collection
+from collections.abc import Awaitable, Collection
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import parse_qsl
@@ -30,6 +30,7 @@ from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
 from plugins.http.conventions import Convention, asks_for_count, asks_for_one_page
 from plugins.http.empty_pages import EmptyPages
+from plugins.http.envelope import Envelope
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
 from plugins.http.lists import choose_records
@@ -37,6 +38,7 @@ from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import UsualStatus
 from plugins.http.page_tasks import trim_to_page_end
 from plugins.http.paging import PageState, Paginator
+from plugins.http.plans import EndpointPlan
 from plugins.http.probing import MAX_FINDINGS, Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, reject_plain_value, split_items
 from plugins.http.request import HttpRequest, describe_url
@@ -103,51 +105,29 @@ class ApiPage(msgspec.Struct):
 
 
 class EndpointReader:
-    """Requests the pages of one endpoint of a task.
+    """Requests the pages of one endpoint of a task."""
 
-    `home`: the origin for which the task's credentials are meant. A URL from a response may lead to another origin.
-    Such a request carries no credentials, parameters or body.
-    """
-
-    def __init__(self, endpoint: Endpoint, options: HttpOptions, client: HttpClient, home: URL | None) -> None:
+    def __init__(self, endpoint: Endpoint, plan: EndpointPlan, options: HttpOptions, client: HttpClient) -> None:
+        context = client.context
+        self.plan = plan
         self._endpoint = endpoint
         self._options = options
         self._client = client
-        self._home = home
-        self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
-        shared = {} if client.context.shared is None else client.context.shared
+        shared = {} if context.shared is None else context.shared
         if Finding not in shared:
             shared[Finding] = FIFOCache(MAX_FINDINGS)
-        self.choices = Choices(endpoint, client.context.report, shared[Finding])
+        self.choices = Choices(endpoint, plan, context.report, shared[Finding])
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
         self._has_repeated_probe = False
-        self.encodings = EncodingReport(client.context)
-        self.is_paging_unstated = self.choices.paging.is_unstated
-        self.placeholders = endpoint.placeholders
-        self.repeatable = endpoint.method == "GET"
-        # The POST of a parent may order a report. The POST for the records counts as a search.
-        self._is_read_only = self.repeatable or (endpoint.method == "POST" and endpoint is options)
+        self.encodings = EncodingReport(context)
 
-        self._yields_rows = endpoint is options  # the records of a parent reach no sink
-        self._key: list[str] = []
-        """The fields of the sink's key that a response must supply."""
-        if self._yields_rows:
-            self._key = [name for name in client.context.internal.task_key if name not in options.add_fields]
-
-        is_action = self._yields_rows and not self.repeatable and self.is_paging_unstated and not endpoint.records
-        self._is_callback = is_action and client.context.internal.discards_records
-        """The request is sent only for its effect, so no body of a response is a reason to send it again."""
-
-        has_siblings = bool(client.context.internal.sibling_group) or endpoint is not options.endpoints[0]
-        usual = UsualStatus(client.context, endpoint, home, has_siblings=has_siblings)
-        self._page_end = client.context.internal.page_end if self._yields_rows else ""
-        self._empty_pages = EmptyPages(client.context, endpoint.response_actions, usual)
-
-    @property
-    def has_key(self) -> bool:
-        """Whether the rows of this endpoint go to a sink that upserts them by a key."""
-        return bool(self._key)
+        has_parent = options.parent and endpoint is not options.endpoints[0]
+        usual = UsualStatus(
+            context, endpoint, plan.origin, has_siblings=bool(context.internal.sibling_group or has_parent)
+        )
+        self._page_end = context.internal.page_end if plan.yields_rows else ""
+        self._empty_pages = EmptyPages(context, endpoint.response_actions, usual)
 
     async def read_page(
         self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
@@ -163,42 +143,52 @@ class EndpointReader:
         if end := self._find_early_end(response, state):
             return end
 
-        if self._is_callback:
+        if self.plan.is_callback:
             return ApiPage([{"status": response.status}], size=len(response.body))
 
         self._check_readable(response)
-        self._refuse_expired_login(response)
-        if not state and choices.has_no_rows(response):
-            await self._empty_pages.check_first_page(response)
-            return ApiPage(size=len(response.body))
-
-        is_row = choices.accept_keyed_row(response, self._key)
+        is_row = False
+        if isinstance(response.document, dict):  # it may be a message, an envelope or one row
+            self._refuse_expired_login(response)
+            if not state and choices.has_no_rows(response):
+                await self._empty_pages.check_first_page(response)
+                return ApiPage(size=len(response.body))
+            is_row = choices.accept_keyed_row(response, self.plan.key)
         if not state and not is_row:
             choices.choose_rows(response)
         self._refuse_error_message(response)
         content = self._extract_content(response, first=not state, is_row=is_row)
-        choices.check_page(response, content)
+        if choices.options:
+            choices.check_page(response, content)
         content = await self._empty_pages.check_page(
             response, content, is_first=not state, expects_list=self._expects_list(values)
         )
 
-        second = None
-        may_be_cut = False
-        fills_limit = False
-        if not state and not self._page_end:
-            may_probe = self._is_read_only and self._is_at_home(response.request.url)
-            probe = functools.partial(self._probe, values) if may_probe else None
-            second = await choices.choose_paging(Sample(response, content), probe)
-            fills_limit = choices.has_filled_limit and asks_for_count(response, content.count)
-            if values.get("since") is not None:  # the next run asks for the rest
-                may_be_cut = choices.drop_caveat()
-        page = self._build_page(state, values, Sample(response, content))
+        if state or self._page_end or not choices.paging.is_unstated:
+            page = self._build_page(state, values, response, content)
+        else:
+            page = await self._build_first_page(values, response, content)
+        text = response.text
+        if (text.guess or text.replaced) and not response.has_undecodable_lines:
+            self.encodings.add_text(text, describe_url(response.request.url))
+        if response.request.cache is not None:
+            await store_response(self._client.context, response)
+        return page
+
+    async def _build_first_page(self, values: TemplateValues, response: HttpResponse, content: PageContent) -> ApiPage:
+        """Choose how to continue a first page of a task that does not say so, and build that page."""
+        choices = self.choices
+        envelope = Envelope(response, content)
+        may_probe = self.plan.is_read_only and self._is_at_home(response.request.url)
+        probe = functools.partial(self._probe, values) if may_probe else None
+        second = await choices.choose_paging(response, content, envelope, probe)
+        fills_limit = choices.has_filled_limit and asks_for_count(response, content.count)
+        may_be_cut = values.get("since") is not None and choices.drop_caveat()  # the next run asks for the rest
+
+        page = self._build_page({}, values, response, content, envelope if choices.paging.is_unstated else None)
         page.may_be_cut = may_be_cut
         page.fills_limit = fills_limit
         page.next_response = second
-        if not response.has_undecodable_lines:
-            self.encodings.add_text(response.text, describe_url(response.request.url))
-        await store_response(self._client.context, response)
         return page
 
     def _refuse_expired_login(self, response: HttpResponse) -> None:
@@ -210,13 +200,25 @@ class EndpointReader:
     def _expects_list(self, values: TemplateValues) -> bool:
         """Check whether the task pages or asks for a span of time, so that a lone message cannot be its data."""
         asks_for_span = values.get("since") is not None or values.get("until") is not None
-        return self.choices.paging.kind in PAGING_PLACEHOLDERS or (self._yields_rows and asks_for_span)
+        return self.choices.paging.kind in PAGING_PLACEHOLDERS or (self.plan.yields_rows and asks_for_span)
 
-    def _build_page(self, state: PageState, values: TemplateValues, sample: Sample) -> ApiPage:
-        response, content = sample
+    def _is_accepted(self, response: HttpResponse) -> bool:
+        """Check whether a rule of the task has decided that this response has records."""
+        rules = self._endpoint.response_actions
+        return bool(rules) and find_matching_rule(response, rules) is not None
+
+    def _build_page(
+        self,
+        state: PageState,
+        values: TemplateValues,
+        response: HttpResponse,
+        content: PageContent,
+        envelope: Envelope | None = None,
+    ) -> ApiPage:
         choices = self.choices
-        is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
-        advance = choices.paging.advance_page(state, response, content, advice=choices.advice, is_accepted=is_accepted)
+        advance = choices.paging.advance_page(
+            state, response, content, envelope, advice=choices.advice, is_accepted=self._is_accepted(response)
+        )
         if self._page_end:
             advance = trim_to_page_end(advance, state, response, self._page_end)
         for notice in advance.notices:
@@ -231,14 +233,16 @@ class EndpointReader:
         page.next = advance.following
         page.total = advance.total
         page.missing = advance.missing
-        page.not_finite = len(response.not_finite)
+        page.not_finite = response.not_finite
         page.is_nested = content.is_nested and len(content.items) != len(content.entries)
         return page
 
     def _describe_response(self, response: HttpResponse, state: PageState, cutoff: NoticeText | None) -> ApiPage:
         """Return a page without rows. A first page is not known to be numbered, because no page comes before it."""
         is_numbered = bool(state) and (self.choices.paging.kind in ("page", "offset") or asks_for_one_page(response))
-        return ApiPage(size=len(response.body), cutoff=cutoff, is_numbered=is_numbered, can_reread=self._is_read_only)
+        return ApiPage(
+            size=len(response.body), cutoff=cutoff, is_numbered=is_numbered, can_reread=self.plan.is_read_only
+        )
 
     def _split_items(self, response: HttpResponse, items: list[Any]) -> tuple[list[Record], list[Rejected]]:
         return split_items(items, self.choices.endpoint.columns, text=response.format == "csv")
@@ -260,14 +264,14 @@ class EndpointReader:
 
     async def check_first_request(self, values: TemplateValues) -> None:
         """Request the first page, and raise unless the API answers with a document."""
-        if self._is_callback:  # the run would send it a second time
+        if self.plan.is_callback:  # the run would send it a second time
             return
         response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values, has_worked=True)
         if self._find_early_end(response, {}) is None:
             self._check_readable(response)
             self._refuse_expired_login(response)
 
-    async def _request_page(
+    def _request_page(
         self,
         endpoint: Endpoint,
         paging: Paginator,
@@ -275,10 +279,10 @@ class EndpointReader:
         values: TemplateValues,
         *,
         has_worked: bool = False,
-    ) -> HttpResponse:
+    ) -> Awaitable[HttpResponse]:
         """Send the request for a page. `has_worked`: its URL is known to be good, as that of any later page is."""
         values = {**values, **paging.build_placeholder_values(state)}
-        return await self._client.send_request(
+        return self._client.send_request(
             functools.partial(self._build_request, endpoint, state, values),
             functools.partial(self._check_rate_limit, first=not state),
             find_refusal=functools.partial(self._empty_pages.find_login_refusal, usual=state.get("status")),
@@ -288,32 +292,29 @@ class EndpointReader:
     def _check_rate_limit(self, response: HttpResponse, *, first: bool) -> None:
         """Raise RateLimited if reading this page will. See `ResponseCheck`."""
         rules = self._endpoint.response_actions
-        if classify_response(response, rules, self._client.context.clock()) == "ignore" or self._is_callback:
+        if classify_response(response, rules, self._client.context.clock()) == "ignore" or self.plan.is_callback:
             return
 
         # Some APIs report a limit with status 200, in place of the records. Other pages need not be extracted twice.
         names_limit = may_be_error(response.document) and RATE_LIMIT_PATTERN.search(response.unmasked_start)
         if names_limit or find_graphql_errors(response):
             path = Selector(self.choices.endpoint.records or choose_records(response).get("records", ""))
-            accepted = find_matching_rule(response, rules) is not None
-            extract_content(response, path, [], first=first, accepted=accepted)
+            extract_content(response, path, [], first=first, accepted=self._is_accepted(response))
             self._refuse_error_message(response)
 
     def _refuse_error_message(self, response: HttpResponse) -> None:
         """Raise the error in a document that would become one row. An entry of a list, as in a log, is always data."""
         is_one_row = isinstance(response.document, dict) and self.choices.path.path in ("", "@")
-        if not self._yields_rows or not is_one_row or find_graphql_errors(response):
+        if not self.plan.yields_rows or not is_one_row or find_graphql_errors(response):
             return
-        is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
         # The sink's key proves nothing here. An error may have an `id` or a `code` too, and would overwrite that row.
-        if not (is_accepted or self._client.context.internal.expects_one_record):
+        if not (self._is_accepted(response) or self._client.context.internal.expects_one_record):
             refuse_error_message(response)
 
     def _extract_content(self, response: HttpResponse, *, first: bool, is_row: bool = False) -> PageContent:
-        accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
         columns = self.choices.endpoint.columns
         path = _WHOLE_DOCUMENT if is_row else self.choices.path
-        return extract_content(response, path, columns, first=first, accepted=accepted)
+        return extract_content(response, path, columns, first=first, accepted=self._is_accepted(response))
 
     async def _probe(self, values: TemplateValues, convention: Convention, state: PageState) -> Sample | None:
         """Request a page in a way that the server may not know. Returns None if it refuses."""
@@ -345,7 +346,7 @@ class EndpointReader:
             return None
 
     def _is_at_home(self, url: URL) -> bool:
-        return self._home is None or is_same_origin(self._home, url)
+        return self.plan.home is None or is_same_origin(self.plan.home, url)
 
     def _find_early_end(self, response: HttpResponse, state: PageState) -> ApiPage | None:
         """Return the last page, which has no rows, if the status of a response ends the pages. Raises its error."""
@@ -382,6 +383,7 @@ class EndpointReader:
     def _build_request(
         self, endpoint: Endpoint, state: PageState, values: TemplateValues, credentials: Credentials | None
     ) -> HttpRequest:
+        plan = self.plan
         url = parse_url(render_url(endpoint.url, values))
         bare = HttpRequest(
             method=endpoint.method,
@@ -403,11 +405,13 @@ class EndpointReader:
 
         values = {**values, "token": credentials.token if credentials else None}
         headers = {} if credentials is None else dict(credentials.headers)
-        if "token" in self.placeholders:  # the task places the token itself
+        if "token" in plan.placeholders:  # the task places the token itself
             headers.pop("Authorization", None)
-        headers |= {name: to_text(text) for name, text in render_template(self._headers, values).items()}
+        headers |= plan.fixed_headers or {
+            name: to_text(text) for name, text in render_template(plan.headers, values).items()
+        }
 
-        params = render_params(endpoint.params, values)
+        params = render_params(endpoint.params, values) if endpoint.params else []
         if "url" in state:
             url = resolve_link(url, self._restore_link(state["url"], params))
             params = [(name, value) for name, value in params if name not in url.query]
@@ -415,9 +419,8 @@ class EndpointReader:
             params = [(name, value) for name, value in params if name not in continuation]
             params += continuation.items()
 
-        return msgspec.structs.replace(
-            bare, url=set_params(url, params), headers=headers, body=render_template(endpoint.body, values)
-        )
+        body = endpoint.body and render_template(endpoint.body, values)
+        return msgspec.structs.replace(bare, url=set_params(url, params), headers=headers, body=body)
 
     def _remove_own_params(self, state: PageState, request: HttpRequest, values: TemplateValues) -> None:
         """Remove the task's own parameters from a state. They may be secret, so no position may contain them."""

@@ -140,7 +140,7 @@ class Envelope:
         hints = list(_read_headers(response, content.count))
         if content.is_whole_document:
             hints += _read_whole_document(response.document)
-        else:
+        elif content.ancestors or isinstance(response.document, dict) or cursor_holder is not None:
             hints += _read_failed_shards(response.document)
             self._places = list(_walk_envelope(response.document, content, cursor_holder))
             for place in self._places:
@@ -148,6 +148,8 @@ class Envelope:
                 self.numbers |= _read_integers(place.fields)
 
         self._hints = hints
+        self.has_hints = bool(hints)
+        """If False, the response says nothing about further pages."""
         if not hints:
             return
 

@@ -4,8 +4,7 @@ import contextlib
 import functools
 import re
 from codecs import BOM_UTF8
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
@@ -14,7 +13,7 @@ from yarl import URL
 
 from collect_node._data.exact_json import to_text
 from collect_node._plugin.context import SecretHosts
-from collect_node.plugin import Permanent, PluginContext, Retryable
+from collect_node.plugin import Permanent, PluginContext
 from plugins.http.body import (
     BodyFormat,
     UnreadableBody,
@@ -27,7 +26,6 @@ from plugins.http.buffering import receive_body
 from plugins.http.redirects import MAX_REDIRECTS, build_loop_error, build_redirect, is_redirect
 from plugins.http.request import DEFAULT_MAX_BYTES, HttpRequest
 from plugins.http.urls import resolve_link
-from plugins.shared.network.net import explain_connection_error
 from plugins.shared.text.decoding import UTF8, DecodedText, decode_text
 
 if TYPE_CHECKING:
@@ -44,8 +42,7 @@ ReadBody = Callable[["aiohttp.ClientResponse", HttpRequest], Awaitable[bytes]]
 """Consumes the body of a response, and returns the part that the `HttpResponse` keeps."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class HttpResponse:
+class HttpResponse(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A response with any status. `url`: its address after redirects."""
 
     request: HttpRequest
@@ -60,10 +57,8 @@ class HttpResponse:
     charset: str | None
     cached: bool = False
     """Whether the response is already in the cache."""
-    not_finite: list[str] = field(default_factory=list, init=False)
-    """Each NaN and Infinity that is null in `document`, once that has been read."""
 
-    @property
+    @functools.cached_property
     def document(self) -> Any:
         """The content as one JSON value; None if it is unreadable."""
         return self._parse_result[0]
@@ -72,6 +67,11 @@ class HttpResponse:
     def parse_error(self) -> str | None:
         """Why the body cannot be read; None if it can."""
         return self._parse_result[1]
+
+    @property
+    def not_finite(self) -> int:
+        """The number of NaN and Infinity that are null in `document`."""
+        return self._parse_result[2]
 
     @property
     def duplicate_keys(self) -> int:
@@ -97,12 +97,14 @@ class HttpResponse:
         )
 
     @functools.cached_property
-    def _parse_result(self) -> tuple[Any, str | None]:
-        data = self.body.removeprefix(BOM_UTF8) if self.has_undecodable_lines else self.text.data
+    def _parse_result(self) -> tuple[Any, str | None, int]:
+        is_damaged = self.text.replaced and self.has_undecodable_lines
+        data = self.body.removeprefix(BOM_UTF8) if is_damaged else self.text.data
+        not_finite: list[str] = []
         try:
-            return parse_body(data, self.format, self.not_finite.append), None
+            return parse_body(data, self.format, not_finite.append), None, len(not_finite)
         except UnreadableBody as error:
-            return None, str(error)
+            return None, str(error), 0
 
     @property
     def unmasked_start(self) -> str:
@@ -143,50 +145,37 @@ async def fetch_response(
     session: "aiohttp.ClientSession", request: HttpRequest, secrets: SecretHosts, *, read: ReadBody = read_body
 ) -> HttpResponse:
     """Send the request and return the final response. Raises only Permanent and Retryable."""
-    from plugins.http.connector import open_response
+    from plugins.http.exchange import EXCHANGE_ERRORS, exchange_request, explain_exchange_error
 
-    with translate_http_errors(request):
-        for _ in range(MAX_REDIRECTS + 1):
-            async with open_response(
-                session, request.method, request.url, seconds=request.timeout, is_large=request.is_large,
-                headers=request.headers, **_encode_body(request),
-            ) as response:  # fmt: skip
-                if not (request.follow and is_redirect(response.status, response.headers)):
-                    return build_response(response, request, await read(response, request))
-            request = build_redirect(request, response.status, response.headers["Location"], secrets=secrets)
-    raise build_loop_error(str(request), MAX_REDIRECTS)
+    async def read_or_redirect(response: "aiohttp.ClientResponse", sent: HttpRequest) -> HttpResponse | HttpRequest:
+        if sent.follow and is_redirect(response.status, response.headers):
+            return build_redirect(sent, response.status, response.headers["Location"], secrets=secrets)
+        return build_response(response, sent, await read(response, sent))
 
-
-@contextlib.contextmanager
-def translate_http_errors(request: HttpRequest) -> Iterator[None]:
-    """Raise the errors of this request as Permanent or Retryable."""
-    import aiohttp
-
-    from plugins.http.connector import ProxyTimeout
-
+    sent = request
     try:
-        yield
-    except UnreadableBody as error:
-        raise Retryable(f"{request}: the response is {error}", code="unreadable") from None
-    except ProxyTimeout as error:
-        raise Retryable(f"{request}: no answer within {request.timeout:g} s through {error}", code="timeout") from None
-    except TimeoutError:
-        raise Retryable(f"{request}: no answer within {request.timeout:g} s", code="timeout") from None
-    except aiohttp.InvalidURL as error:
-        raise Permanent(f"{request}: {error} is not a URL; correct the option url", code="url") from None
-    except (aiohttp.ClientError, OSError) as error:
-        raise explain_connection_error(str(request), error) from None
+        for _ in range(MAX_REDIRECTS + 1):
+            body = {} if sent.body is None else _encode_body(sent)
+            result = await exchange_request(session, sent, read_or_redirect, **body)
+            if isinstance(result, HttpResponse):
+                return result
+            sent = result
+    except EXCHANGE_ERRORS as error:
+        raise explain_exchange_error(error, session, request) from None
+    raise build_loop_error(str(sent), MAX_REDIRECTS)
 
 
 def build_response(response: "aiohttp.ClientResponse", request: HttpRequest, body: bytes = b"") -> HttpResponse:
+    url = response.url
+    headers = response.headers
     return HttpResponse(
         request=request,
-        url=response.url,
+        url=url,
         status=response.status,
         reason=response.reason or "",
-        headers=response.headers,
-        links=parse_link_headers(response.headers.getall("Link", ()), response.url),
-        cookies={name: morsel.value for name, morsel in response.cookies.items()},
+        headers=headers,
+        links=parse_link_headers(headers.getall("Link"), url) if "Link" in headers else {},
+        cookies={name: morsel.value for name, morsel in response.cookies.items()} if "Set-Cookie" in headers else {},
         body=body,
         charset=response.charset,
     )
@@ -194,7 +183,7 @@ def build_response(response: "aiohttp.ClientResponse", request: HttpRequest, bod
 
 def _encode_body(request: HttpRequest) -> dict[str, Any]:
     """Return the body as keyword arguments for aiohttp."""
-    if request.body is None or isinstance(request.body, str):
+    if isinstance(request.body, str):
         return {"data": request.body}
     content_type = next((text for name, text in request.headers.items() if name.lower() == "content-type"), "")
     if "form" in content_type:

@@ -9,7 +9,7 @@ is none). A parent may be read for several periods. `periods` in `then` lists th
 import asyncio
 import functools
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ from collect_node.plugin import CollectError, Dropped, Permanent
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.fetch import HttpResponse
 from plugins.http.paging import PageState, RepeatGuard
+from plugins.http.plans import is_of_grandparent
 from plugins.http.row_counts import COUNT_KEYS
 from plugins.http.selector import Selector
 from plugins.http.session import MAX_CONNECTIONS
@@ -28,6 +29,10 @@ from plugins.shared.concurrency import cancel_and_wait
 NOT_FOUND_CODES = frozenset({"http-404", "http-410"})
 DEFAULT_CONCURRENCY = 5
 """Parents of a level that are read at once, unless the task sets `limits.concurrency`. More would strain small APIs."""
+
+_GROWING_KEYS = (*COUNT_KEYS, "number", "status", TRAIL_KEY)
+"""The parts of a state that go on changing if the pages form a circle."""
+_NO_LIMIT: AbstractAsyncContextManager[None] = nullcontext()
 
 Parent = tuple[dict[str, Any] | None, PageState | None, PageState]
 """The values of a parent, the position of the next one, and the page at which to start."""
@@ -48,38 +53,16 @@ class NestedEndpoints:
     """The levels of one source. `dropped`: parents without a page of their own; the caller clears it."""
 
     def __init__(
-        self,
-        levels: Sequence[EndpointReader],
-        extra_names: Iterable[str],
-        *,
-        concurrency: int | None,
-        report: Callable[[NoticeText], None],
+        self, levels: Sequence[EndpointReader], *, concurrency: int | None, report: Callable[[NoticeText], None]
     ) -> None:
-        """Find out which values each level needs from its parent.
+        """Take the endpoints, the outermost parent first.
 
-        Args:
-            levels: The endpoints, the outermost parent first.
-            extra_names: The placeholders of parents that the caller needs besides those in the requests.
-            concurrency: The most requests at once, on all levels together.
-            report: Takes the doubts about the pages.
-
+        `concurrency`: the most requests at once, on all levels together. `report` takes the doubts about the pages.
         """
         self._prefetched_parents = min(concurrency or DEFAULT_CONCURRENCY, MAX_CONNECTIONS) - 1
-        self._request_semaphore: AbstractAsyncContextManager[None] = (
-            asyncio.Semaphore(concurrency) if concurrency else nullcontext()
-        )
+        self._request_semaphore = asyncio.Semaphore(concurrency) if concurrency else _NO_LIMIT
         self._levels = levels
         self._report = report
-
-        self._needs: list[set[str]] = [set() for _ in levels]
-        """The placeholders that each level takes from its parent."""
-        inner = {name for name in extra_names if name.startswith("parent")}
-        for depth in range(len(levels) - 1, 0, -1):
-            # From the inside out: what a level needs as `parent.parent.id`, the level above must take as `parent.id`.
-            own = {name for name in levels[depth].placeholders if name.startswith("parent")}
-            self._needs[depth] = own | inner
-            inner = {name.removeprefix("parent.") for name in self._needs[depth] if _is_of_grandparent(name)}
-
         self.dropped: list[Dropped] = []
         self.list_periods: ListPeriods | None = None
         """If set, it decides how the parents of the last level are read. Otherwise each is read once."""
@@ -87,7 +70,7 @@ class NestedEndpoints:
     @property
     def is_read_only(self) -> bool:
         """Whether the first request only reads. A POST with no level below it counts as a read-only search."""
-        return self._levels[0].repeatable or len(self._levels) == 1
+        return self._levels[0].plan.is_repeatable or len(self._levels) == 1
 
     async def check_first_request(self, values: TemplateValues) -> None:
         """Send the first request, unless it has side effects, such as ordering a report."""
@@ -101,14 +84,12 @@ class NestedEndpoints:
         """
         return self._iter_level(len(self._levels) - 1, position, values)
 
-    async def _iter_level(
+    def _iter_level(self, depth: int, position: PageState, values: TemplateValues) -> AsyncGenerator[PageStep, None]:
+        return self._follow_parents(depth, position, values) if depth else self._follow_pages(0, position, values)
+
+    async def _follow_parents(
         self, depth: int, position: PageState, values: TemplateValues
     ) -> AsyncGenerator[PageStep, None]:
-        if depth == 0:
-            async for page, state in self._follow_pages(0, position, values):
-                yield PageStep(page, values, state, page.next)
-            return
-
         async with aclosing(self._prefetch_parents(depth, position, values)) as parents:
             async for (parent_values, then, start), first in parents:
                 following = None if then is None else {"then": then}
@@ -118,10 +99,10 @@ class NestedEndpoints:
 
                 parent_state = {"parent": parent_values, "then": then}
                 inner = {**values, **parent_values}
-                if not self._levels[depth - 1].repeatable:
+                if not self._levels[depth - 1].plan.is_repeatable:
                     # Store the parent's result at once, so that a retry does not order a report again.
                     yield PageStep(ApiPage(), inner, parent_state, {**start, **parent_state})
-                async for page, state in self._follow_pages(depth, start, inner, first):
+                async for page, _, state, _ in self._follow_pages(depth, start, inner, first):
                     after = following if page.next is None else {**page.next, **parent_state}
                     yield PageStep(page, inner, {**state, **parent_state}, after)
 
@@ -132,7 +113,7 @@ class NestedEndpoints:
 
         If a parent's request is not idempotent, its position must be stored first, so nothing is prefetched.
         """
-        ahead = self._prefetched_parents if self._levels[depth - 1].repeatable else 0  # `repeatable`: it is a GET
+        ahead = self._prefetched_parents if self._levels[depth - 1].plan.is_repeatable else 0
         waiting: deque[tuple[Parent, asyncio.Task[ApiPage] | None]] = deque()
         fault: CollectError | None = None
         try:
@@ -159,19 +140,19 @@ class NestedEndpoints:
 
     async def _follow_pages(
         self, depth: int, start: PageState, values: TemplateValues, first: asyncio.Task[ApiPage] | None = None
-    ) -> AsyncGenerator[tuple[ApiPage, PageState], None]:
+    ) -> AsyncGenerator[PageStep, None]:
         """Yield the pages of one endpoint for these values. `first`: the page at `start`, if it was prefetched."""
         state: PageState | None = start
         earlier = None
         count = 0
         response = None
-        repeats = RepeatGuard()
-        reread = functools.partial(self._reread_page, depth, values)
+        repeats = None
+        level = self._levels[depth]
+        # The only level has no requests at the same time, and no parent without a page.
+        read_page = level.read_page if len(self._levels) == 1 else functools.partial(self._read_page, depth)
         joiner = None
         while state is not None:
-            address = omit_keys(
-                state, *COUNT_KEYS, "number", "status", TRAIL_KEY
-            )  # the counts go on growing in a circle
+            address = state and omit_keys(state, *_GROWING_KEYS)
             if address == earlier:
                 raise Permanent(
                     "the pages form a circle: one of them leads to an earlier one; check the option next", code="paging"
@@ -180,19 +161,18 @@ class NestedEndpoints:
             if (count + 1).bit_count() == 1:  # Brent's algorithm: replace the earlier state at doubling intervals
                 earlier = address
 
-            if first is None:
-                page = await self._read_page(depth, state, values, response)
-            else:
-                page = await first
+            page = await (first or read_page(state, values, response))
             first = None
-            if self._levels[depth].is_paging_unstated:
-                repeats.check_rows(page.records)
             if state or page.next is not None:  # most small tasks have one page
-                joiner = joiner or PageJoiner(start, reread, self._report, has_key=self._levels[depth].has_key)
+                if level.plan.paging.is_unstated:
+                    repeats = repeats or RepeatGuard()
+                    repeats.check_rows(page.records)
+                reread = functools.partial(self._reread_page, depth, values)
+                joiner = joiner or PageJoiner(start, reread, self._report, has_key=bool(level.plan.key))
                 await joiner.join_page(page, state)
             if page.cutoff and depth < len(self._levels) - 1:  # the caller decides about the last level
                 self._report(page.cutoff)
-            yield page, state
+            yield PageStep(page, values, state, page.next)
             state = page.next
             response = page.next_response
 
@@ -256,9 +236,9 @@ class NestedEndpoints:
     def _extract_parent_values(self, depth: int, record: Any, values: TemplateValues) -> dict[str, Any]:
         """Return the values that a level takes from one parent record."""
         extracted = {}
-        for name in self._needs[depth]:
+        for name in self._levels[depth].plan.parent_values:
             path = name.partition(".")[2]
-            if _is_of_grandparent(name):
+            if is_of_grandparent(name):
                 extracted[name] = values.get(path)
             else:
                 extracted[name] = Selector(path).search_document(record)
@@ -270,11 +250,6 @@ def _iter_periods(periods: Sequence[dict[str, Any]], within: PageState, then: Pa
     for count, period in enumerate(periods, 1):
         rest = periods[count:]
         yield {**within["last"], **period}, {**within, "periods": rest} if rest else then, {}
-
-
-def _is_of_grandparent(placeholder: str) -> bool:
-    """Check for `parent.parent.id` and the like. `parent.parent_id` is a field of the parent itself."""
-    return placeholder.split(".")[:2] == ["parent", "parent"]
 
 
 def omit_keys(position: PageState, *keys: str) -> PageState:

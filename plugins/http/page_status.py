@@ -7,6 +7,7 @@ pages: those of the same tenant and endpoint, whichever task has asked and whate
 """
 
 import asyncio
+import functools
 import json
 import re
 import time
@@ -15,8 +16,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import msgspec
-from cachetools import FIFOCache
-from yarl import URL
 
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import PluginContext
@@ -141,24 +140,24 @@ class UsualStatus:
     Args:
         context: The plugin context of the source. Its cache belongs to the tenant.
         endpoint: The request, with its placeholders.
-        home: The origin of its server.
+        origin: The origin of its server.
         has_siblings: Whether other requests for first pages may be under way, here or in other shards.
 
     """
 
-    def __init__(self, context: PluginContext, endpoint: Endpoint, home: URL | None, *, has_siblings: bool) -> None:
+    def __init__(self, context: PluginContext, endpoint: Endpoint, origin: str, *, has_siblings: bool) -> None:
         self._cache = context.cache
         self._has_siblings = has_siblings
-        path = _VARIABLE_SEGMENT.sub("*", endpoint.url.partition("?")[0].removeprefix(str(home)))
-        keys = [f"{endpoint.method} {home} {path}"]
+        path = _VARIABLE_SEGMENT.sub("*", endpoint.url.partition("?")[0].removeprefix(origin))
+        keys = [f"{endpoint.method} {origin} {path}"]
         # The targets of a list and the tasks of a batch ask one API, even if their paths differ by a name.
         if context.internal.sibling_group:
-            keys.append(f"{endpoint.method} {home} {context.internal.sibling_group}")
+            keys.append(f"{endpoint.method} {origin} {context.internal.sibling_group}")
 
         shared = {} if context.shared is None else context.shared
         if UsualStatus not in shared:
-            shared[UsualStatus] = FIFOCache(MAX_REMEMBERED_APIS)
-        self._memories: dict[str, _Memory] = {key: shared[UsualStatus].setdefault(key, _Memory()) for key in keys}
+            shared[UsualStatus] = functools.lru_cache(MAX_REMEMBERED_APIS)(lambda _key: _Memory())
+        self._memories: dict[str, _Memory] = {key: shared[UsualStatus](key) for key in keys}
 
     async def record_page(self, document: Any) -> None:
         """Remember the code of a response that has rows."""

@@ -190,6 +190,7 @@ class Paginator:
         state: PageState,
         response: HttpResponse,
         content: PageContent,
+        envelope: Envelope | None = None,
         *,
         advice: str = "",
         is_accepted: bool = False,
@@ -200,11 +201,21 @@ class Paginator:
             state: The state with which the page was requested.
             response: The page.
             content: What the option `records` finds in it.
+            envelope: Its hints, if they have been read for a task without the option `next`.
             advice: The options to propose if the pages end although there is more.
             is_accepted: Whether a rule of the task accepts the response, even if it says that it is incomplete.
 
         """
-        page = self._open_page(state, response, content, advice)
+        is_quiet = envelope is not None and not (envelope.has_hints or content.is_nested)
+        if is_quiet and not state and self.is_unstated and self._more is None:  # no check would find anything
+            return Advance(content.items, None, [])
+        return self._check_and_advance(
+            self._open_page(state, response, content, advice, envelope), is_accepted=is_accepted
+        )
+
+    def _check_and_advance(self, page: _Page, *, is_accepted: bool) -> Advance:
+        state = page.state
+        response = page.response
         content = page.content
         flag = page.envelope.find_flag(Kind.INCOMPLETE)
         if flag and not is_accepted:
@@ -248,10 +259,18 @@ class Paginator:
         """Return the total of a page that is read again, as `Advance.total` has it."""
         return self._open_page({}, response, content, "").total
 
-    def _open_page(self, state: PageState, response: HttpResponse, content: PageContent, advice: str) -> _Page:
+    def _open_page(
+        self,
+        state: PageState,
+        response: HttpResponse,
+        content: PageContent,
+        advice: str,
+        envelope: Envelope | None = None,
+    ) -> _Page:
         if state.get("unit") == "records":  # the API counts the nested records, not the entries that hold them
             content = dataclasses.replace(content, entries=content.items)
-        return _Page(state, response, content, Envelope(response, content, self._find_cursor_holder(response)), advice)
+        envelope = envelope or Envelope(response, content, self._find_cursor_holder(response))
+        return _Page(state, response, content, envelope, advice)
 
     def _check_status(self, page: _Page) -> None:
         """Check that a later page without rows is not an error, unless the pages before it were all that there are."""

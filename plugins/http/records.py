@@ -22,7 +22,7 @@ _POSITION_KEYS = frozenset({"page", "offset", "limit", "start", "skip"})
 """The keys of an envelope that an API wraps in a list, as in `[{"page": 1, "rows": […]}]`."""
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class PageContent:
     """What the option `records` finds in a page.
 
@@ -35,6 +35,8 @@ class PageContent:
         name: The key of `source`.
         ancestors: The objects and lists on the way to `source`.
         is_whole_document: The document itself is the only item.
+        is_nested: The entries are not the items.
+        count: What the page contributes to the API's total. A single entry may be a mere wrapper around the items.
 
     """
 
@@ -45,15 +47,12 @@ class PageContent:
     name: str = ""
     ancestors: list[Any] = field(default_factory=list)
     is_whole_document: bool = False
+    is_nested: bool = field(init=False)
+    count: int = field(init=False)
 
-    @property
-    def is_nested(self) -> bool:
-        return self.entries is not self.items
-
-    @property
-    def count(self) -> int:
-        """What the page contributes to the API's total. A single entry may be a mere wrapper around the items."""
-        return max(len(self.items), 1) if len(self.entries) == 1 else len(self.entries)
+    def __post_init__(self) -> None:
+        self.is_nested = self.entries is not self.items
+        self.count = max(len(self.items), 1) if len(self.entries) == 1 else len(self.entries)
 
 
 def extract_content(
@@ -64,6 +63,9 @@ def extract_content(
     Raises Permanent if there is no list where it is expected, or if the API reports an error in place of records.
     """
     document = response.document
+    if not path.path and isinstance(document, list) and not _is_table(document) and response.request.body is None:
+        return PageContent(document, document, source=document)  # a bare list has no place for an error
+
     selected = path.search_document(document)
     origin = path.find_origin(document)
     if origin.keys[:1] != ["errors"]:  # unless the errors are what the task collects
@@ -74,7 +76,7 @@ def extract_content(
     # In a table of lists, the first row names the columns. With the option `columns`, only a CSV header that repeats
     # those names is skipped.
     has_header = not columns or (response.format == "csv" and items[:1] == [columns])
-    if has_header and items and all(isinstance(item, list) for item in items):
+    if has_header and _is_table(items):
         header = items[:1]
         items = items[1:]
 
@@ -97,6 +99,10 @@ def extract_content(
         ancestors=ancestors,
         is_whole_document=isinstance(selected, dict) and origin.value is document,
     )
+
+
+def _is_table(items: list[Any]) -> bool:
+    return bool(items) and isinstance(items[0], list) and all(isinstance(item, list) for item in items)
 
 
 def _is_wrapped_envelope(entries: list[Any], items: list[Any]) -> bool:
@@ -183,9 +189,11 @@ def _is_header(value: Any) -> bool:
 
 def split_items(items: list[Any], columns: list[str], *, text: bool) -> tuple[list[Record], list[Rejected]]:
     """Return the records, and the items that are not. `text`: the table is CSV, where a short row is damaged."""
-    if items and all(isinstance(item, list) for item in items):
+    if _is_table(items):
         return _rows_to_records(items, columns, text=text)
     records = [item for item in items if isinstance(item, dict)]
+    if len(records) == len(items):
+        return records, []
     return records, [reject_plain_value(item) for item in items if not isinstance(item, dict)]
 
 

@@ -34,6 +34,7 @@ from plugins.shared.reading import future, selection
 
 _MAX_SHIFT = 2 * 86_400 * 10**9
 """Nanoseconds. How far another zone and a format with only a date may together move a bound."""
+_NO_VALUE = ordering.MaxValue()
 
 
 class TimeFilter:
@@ -52,7 +53,6 @@ class TimeFilter:
         has_distant_rows: Whether some lie further outside than a time zone explains.
         example: The first value of the field; None until a page has had one.
         has_local_times: Whether that value has no zone.
-        unix_times: Tells whether a number in the field is a time in the future.
 
     """
 
@@ -80,10 +80,11 @@ class TimeFilter:
             self.field = request.range.field
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
         self.layout = options.formats.get(self.field, layout)
-        is_stated = self.is_open_ended and options.sends_unix_time("since")
-        self.unix_times = UnixTimes(self.field, self.since, is_stated=is_stated, now=now)
+        self._options = options
+        self._began_at = now
+        self._first_since = self.since
         self.has_future_records = False
-        self.offset = find_offset(self.since) or find_offset(self.until)
+        self.offset = (find_offset(self.since) or find_offset(self.until)) if self.field else ""
         self.fetched = 0
         self.outside = 0
         self.exceeded_bounds: set[str] = set()
@@ -92,11 +93,17 @@ class TimeFilter:
         self._context = context
         self._zone = zone
         self._has_local_formats = bool(local_formats)
-        self._sends_end_date = any(name == "until" and not has_hour(form) for name, form in local_formats)
+        self._sends_end_date = False in [has_hour(form) for name, form in local_formats if name == "until"]
         self.has_local_times = False
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
-        self._highest = ordering.MaxValue()
+        self._highest = _NO_VALUE
+
+    @functools.cached_property
+    def unix_times(self) -> UnixTimes:
+        """Tells whether a number in the field is a time in the future."""
+        is_stated = self.is_open_ended and self._options.sends_unix_time("since")
+        return UnixTimes(self.field, self._first_since, is_stated=is_stated, now=self._began_at)
 
     @property
     def has_standard_layout(self) -> bool:
@@ -127,7 +134,7 @@ class TimeFilter:
 
     def filter_batch(self, batch: Batch, *, own_start: Sequence[Any] | None = None) -> None:
         """Leave out the records of a batch that the run did not ask for. `own_start`: the `OwnStart` of its parent."""
-        if not batch.records:
+        if not batch.records or not (self.field or self._has_local_formats):
             return
         times = get_column(batch.records, self.field) if self.field else list(batch.records[0].values())
         self._note_offset(times)

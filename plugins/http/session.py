@@ -3,10 +3,9 @@
 aiohttp is loaded on first use, because most worker processes never need it.
 """
 
-import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TYPE_CHECKING, cast
+from types import TracebackType
+from typing import TYPE_CHECKING, Self
 
 from collect_node._plugin.context import Permit
 from collect_node.plugin import Permanent, PluginContext, Retryable
@@ -53,35 +52,41 @@ class SessionPool:
 def require_session(context: PluginContext) -> "aiohttp.ClientSession":
     if context.http is None:
         raise Permanent("this host offers no HTTP session to plugins", code="network")
-    return cast("aiohttp.ClientSession", context.http())
+    session: aiohttp.ClientSession = context.http()
+    return session
 
 
-@contextlib.asynccontextmanager
-async def throttle_request(
-    context: PluginContext, pause: Callable[[], Awaitable[None]] | None = None
-) -> AsyncIterator[Callable[[int], None]]:
-    """Wait until the limits of the task allow one request. Call the yielded function with the status of the response.
+class RequestTurn:
+    """A block that begins when the limits of the task allow one request.
 
-    If the block raises RateLimited, the task's `rate_key` is closed. `pause`: a last wait before the request.
+    If the block raises RateLimited, the task's `rate_key` is closed.
     """
 
-    def report_status(status: int) -> None:
-        if status < 300 or status == 304 or status in OVERLOAD_STATUSES:  # a quick 404 says nothing about the load
-            permit.outcome = time.monotonic() - sent, status in OVERLOAD_STATUSES
+    def __init__(self, context: PluginContext) -> None:
+        self._budget = context.budget
+        self._holder = context.permit() if context.permit else None
 
-    if context.permit is None:
-        await context.budget.take(1)
-    async with context.permit() if context.permit else contextlib.nullcontext(Permit()) as permit:
-        if pause is not None:
-            await pause()
-        sent = time.monotonic()
-        try:
-            yield report_status
-        except RateLimited as error:
-            permit.is_rate_limited = True
-            permit.retry_after = error.after
-            raise
-        except Retryable as error:
-            if error.code in ("timeout", "connection"):
-                permit.outcome = time.monotonic() - sent, True
-            raise
+    async def __aenter__(self) -> Self:
+        if self._holder is None:
+            await self._budget.take(1)
+            self._permit = Permit()
+        else:
+            self._permit = await self._holder.__aenter__()
+        self.sent_at = time.monotonic()
+        """A caller that waits again before the request must set it."""
+        return self
+
+    def report_status(self, status: int) -> None:
+        if status < 300 or status == 304 or status in OVERLOAD_STATUSES:  # a quick 404 says nothing about the load
+            self._permit.outcome = time.monotonic() - self.sent_at, status in OVERLOAD_STATUSES
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if isinstance(error, RateLimited):
+            self._permit.is_rate_limited = True
+            self._permit.retry_after = error.after
+        elif isinstance(error, Retryable) and error.code in ("timeout", "connection"):
+            self._permit.outcome = time.monotonic() - self.sent_at, True
+        if self._holder is not None:
+            await self._holder.__aexit__(kind, error, traceback)

@@ -210,11 +210,16 @@ class AuthSession:
         self, send: Send, context: PluginContext, *, refused: Credentials | None = None
     ) -> Credentials:
         """Return the credentials for a request. `refused`: credentials that the API no longer accepts."""
-        async with self._lock:
-            grant = self._credentials
-            if grant is None or grant is refused or self._clock() > grant.due_at:
-                self._credentials = grant = await self._renew_credentials(send, context, refused)
+        if not self._lock.locked() and (grant := self._get_usable_credentials(refused)):
             return grant
+        async with self._lock:
+            grant = self._get_usable_credentials(refused) or await self._renew_credentials(send, context, refused)
+            self._credentials = grant
+            return grant
+
+    def _get_usable_credentials(self, refused: Credentials | None) -> Credentials | None:
+        grant = self._credentials
+        return None if grant is None or grant is refused or self._clock() > grant.due_at else grant
 
     async def _renew_credentials(self, send: Send, context: PluginContext, refused: Credentials | None) -> Credentials:
         auth = self._auth

@@ -14,7 +14,7 @@ import contextlib
 import functools
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 from yarl import URL
@@ -54,15 +54,16 @@ from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import ApiPage, EndpointReader
 from plugins.http.known_parents import KnownParents, OwnStart
-from plugins.http.levels import NestedEndpoints, omit_keys
+from plugins.http.levels import NestedEndpoints, PageStep, omit_keys
 from plugins.http.old_positions import decode_position
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import ASK_FOR_LESS, PageState
+from plugins.http.plans import ensure_plan
 from plugins.http.range_zones import find_shifted_period, list_zone_notes
 from plugins.http.run_memory import RunMemory, select_entries, suggest_reading_again
 from plugins.http.selection import TimeFilter, format_timestamp
-from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
-from plugins.http.time_zone import ApiZone, is_local_time
+from plugins.http.template import OWN_FORMAT, TIME_ZONE, TemplateValues, has_hour, render_template
+from plugins.http.time_zone import is_local_time
 from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead
 
 DONE: PageState = {"done": True}
@@ -70,13 +71,31 @@ OWN_START = "own start"
 """The key of the `OwnStart` in the values of a page whose parent the last run has not read."""
 
 
-class TimeWindow(NamedTuple):
+class TimeWindow(msgspec.Struct, frozen=True):
     """The time span of one request. `shared_state`: what positions in it have in common. `after`: the next position."""
 
     since: Any
     until: Any
     shared_state: PageState
     after: PageState
+
+
+class WindowRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """One request for a window, with its pages. A window needs further ones if the API cuts its results off.
+
+    Attributes:
+        start: The position of its first page.
+        values: Its placeholders.
+        shared_state, after: As in `TimeWindow`.
+        answer: Notes its rows, if a cursor could continue them; see `caps`.
+
+    """
+
+    start: PageState
+    values: TemplateValues
+    shared_state: PageState
+    after: PageState
+    answer: CappedAnswer | None
 
 
 class HttpSource(
@@ -104,24 +123,18 @@ class HttpSource(
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._client = client = HttpClient(context, self.options.auth)
-        home: URL | None = None
-        levels = []
-        for endpoint in self.options.endpoints:
-            # A URL that comes from a response has no origin of its own, so that of its parent counts.
-            home = parse_origin(endpoint.url) or home
-            levels.append(EndpointReader(endpoint, self.options, client, home))
-        self._levels = NestedEndpoints(
-            levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency, report=context.report
-        )
-        self._host = None if home is None else home.host
-        self._placeholders = {name for level in levels for name in level.placeholders}
+        options = self.options
+        self._client = client = HttpClient(context, options.auth)
+        self._plan = plan = ensure_plan(options, context.internal)
+        levels = [
+            EndpointReader(endpoint, level, options, client)
+            for endpoint, level in zip(options.endpoints, plan.levels, strict=True)
+        ]
+        self._levels = NestedEndpoints(levels, concurrency=context.concurrency, report=context.report)
         self._choices = [level.choices for level in levels]
         self._encodings = [level.encodings for level in levels]
         self._has_unread_pages = False
         self._memory: RunMemory | None = None
-        self._zone = ApiZone(self.options.timezone)
-        self._local_formats = self.options.local_formats
 
     @property
     def chosen_options(self) -> dict[str, Any]:
@@ -131,8 +144,8 @@ class HttpSource(
     def describe_choices(self) -> str:
         """Name the choices so far, as in "rows: results; pages: next"; "" if there are none."""
         # Caveats wait for the end, because a later parent or window may settle them.
-        *parents, own = (choices.list_labels(with_caveats=not self._has_unread_pages) for choices in self._choices)
-        return "; ".join([*own, *(f"parent {label}" for labels in parents for label in labels)])
+        *parents, own = [choices.list_labels(with_caveats=not self._has_unread_pages) for choices in self._choices]
+        return "; ".join(own + [f"parent {label}" for labels in parents for label in labels])
 
     list_open_forms = staticmethod(list_open_forms)
 
@@ -160,7 +173,7 @@ class HttpSource(
 
     def _build_values(self, now: str, since: Any = None, until: Any = None) -> TemplateValues:
         form = self._memory.style.format if self._memory else ""
-        return {"now": now, "since": since, "until": until, TIME_ZONE: self._zone, OWN_FORMAT: form}
+        return {"now": now, "since": since, "until": until, TIME_ZONE: self._plan.zone, OWN_FORMAT: form}
 
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
@@ -185,15 +198,17 @@ class HttpSource(
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         """Plan one shard. A range run has one for each part of the range, so that finished parts are recorded."""
+        home = self._plan.levels[-1].home
+        host = None if home is None else home.host
         if request.range is None:
-            return [ShardPlan(key="0", start=select_entries(request.source_state) or None, affinity=self._host)]
+            return [ShardPlan(key="0", start=select_entries(request.source_state) or None, affinity=host)]
 
         # The bounds keep the user's spelling, because the API may not accept another.
         example = request.range.from_
         parts = [self._spell_bounds(gap, example) for gap in request.ranges or [(example, request.range.to)]]
         if (step := request.range.step) is not None:
             parts = [piece for gap in parts for piece in self._split_period(gap, step, example, option="range")]
-        return [ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part) for index, part in enumerate(parts)]
+        return [ShardPlan(key=f"{index:04d}", affinity=host, covers=part) for index, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position: Position = context.resume
@@ -203,11 +218,13 @@ class HttpSource(
 
         selection, began = self._begin_attempt(context, rest)
         is_first = position is None
-        async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
+        memory = self._memory
+        pages = self._read_in_own_spelling(memory, selection, rest) if memory else self._read_batches(selection, rest)
+        async with contextlib.aclosing(pages) as batches:
             async for batch in batches:
                 is_snapshot = is_first and batch.end is DONE  # the run has only one page
                 now = self._client.server_time or self.context.clock()
-                if is_first:  # the API's clock may be behind that of the node
+                if is_first and memory:  # the API's clock may be behind that of the node
                     began = min(began, format_timestamp(now))
                 is_first = False
                 if since := context.request.since:  # the highest value of the run becomes the next cursor
@@ -222,12 +239,12 @@ class HttpSource(
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
                 for report in self._encodings:
                     await report.name_guesses(context)
-                for page in self._memory.pass_page(batch) if self._memory else [batch]:
+                for page in memory.pass_page(batch) if memory else [batch]:
                     page.start = position
                     position = page.end
                     yield page
 
-        if context.resume is None:  # a resumed run has not seen the earlier pages
+        if memory and context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()
         self._report_notes(selection)
         for report in self._encodings:
@@ -236,13 +253,14 @@ class HttpSource(
     def _begin_attempt(self, context: CollectContext, position: PageState) -> tuple[TimeFilter, str]:
         """Take the result of `_build_run_state` out of a position. Returns the filter, and when the run began."""
         layout = position.pop("as", "")
-        began = position.pop("began", format_timestamp(self.context.clock()))
+        began = position.pop("began", "")
         chosen = position.pop("chosen", [])
         for choices, options in zip(self._choices, chosen, strict=False):
             choices.restore_options(options)
         if context.request.since is None:
             return self._build_time_filter(context, layout=layout), began
 
+        began = began or format_timestamp(self.context.clock())
         self._memory = RunMemory(self.context, context, self.options)
         selection = self._build_time_filter(self._memory.context, layout=layout)
         progress = chosen[-1] if len(chosen) > len(self._choices) else {}
@@ -260,7 +278,7 @@ class HttpSource(
     def _list_own_periods(self, own: OwnStart, values: TemplateValues) -> list[dict[str, Any]]:
         start = unwrap_cursor(own.value)
         if is_local_time(values["since"]):
-            start = self._zone.to_local_time(start)
+            start = self._plan.zone.to_local_time(start)
         if start is not None:
             start = self._widen_start(spell_like(start, values["since"]))
         if self.options.window is None or start is None:
@@ -280,14 +298,14 @@ class HttpSource(
         return state
 
     def _build_time_filter(self, context: CollectContext, *, layout: str = "") -> TimeFilter:
-        server_filters = not self._placeholders.isdisjoint({"since", "until"})
+        server_filters = not self._plan.placeholders.isdisjoint({"since", "until"})
         return TimeFilter(
             context,
             self.options,
-            self._zone,
+            self._plan.zone,
             server_filters=server_filters,
             layout=layout,
-            local_formats=self._local_formats,
+            local_formats=self._plan.local_formats,
             now=self.context.clock(),
         )
 
@@ -317,15 +335,17 @@ class HttpSource(
                     "would hide the rows before it; to collect them at once, give every sink a key"
                 )
             )
-        if self._local_formats or selection.outside:
+        if self._plan.local_formats or selection.outside:
             for note in list_zone_notes(selection, self.options):
                 self.context.report(note)
 
-    async def _read_in_own_spelling(self, selection: TimeFilter, position: PageState) -> AsyncGenerator[Batch, None]:
-        """Yield the pages from `position` on. Begin again if the first ones show that `{since}` must be another."""
-        may_begin_again = "since" in self._placeholders and not position and self._levels.is_read_only
+    async def _read_in_own_spelling(
+        self, memory: RunMemory, selection: TimeFilter, position: PageState
+    ) -> AsyncGenerator[Batch, None]:
+        """Yield the pages of an incremental run. Begin again if the first ones show that `{since}` must be another."""
+        may_begin_again = "since" in self._plan.placeholders and not position and self._levels.is_read_only
         is_first_page = True
-        parents = self._memory.parents if self._memory else None
+        parents = memory.parents
         start: PageState | None = position
         while start is not None:
             async with contextlib.aclosing(self._read_batches(selection, start)) as batches:
@@ -335,13 +355,13 @@ class HttpSource(
                         if not parents.end_trial(batch.records, is_last=batch.end is DONE):
                             continue
                         start = {}
-                    elif self._memory and self._memory.learn_style(selection, may_begin_again=may_begin_again):
+                    elif memory.learn_style(selection, may_begin_again=may_begin_again):
                         start = {}
-                    elif self._memory and may_begin_again and is_first_page:
+                    elif may_begin_again and is_first_page:
                         is_first_page = False
-                        start = self._find_earlier_start(self._memory, selection, batch.records)
-                    if self._memory and start is not None:
-                        self._memory.forget_pages()
+                        start = self._find_earlier_start(memory, selection, batch.records)
+                    if start is not None:
+                        memory.forget_pages()
                         break
                     may_begin_again = may_begin_again and not (batch.records or batch.rejected)
                     yield batch
@@ -359,55 +379,56 @@ class HttpSource(
         """Yield the pages from `position` on. The caller sets `start` of each batch."""
         now = format_timestamp(self.context.clock())
         for window in self._list_windows(selection, now, position):
-            inner: PageState | None = omit_keys(position, "from", "until")
+            start: PageState | None = position and omit_keys(position, "from", "until")
             position = {}  # the following windows begin at their first page
-            while inner is not None:
-                start = inner
-                inner = None
-                async with contextlib.aclosing(self._read_answer(selection, window, start, now)) as batches:
-                    async for batch, restart in batches:
-                        inner = restart
+            while start is not None:
+                request = self._plan_request(selection, window, start, now)
+                start = None
+                async with contextlib.aclosing(self._levels.iter_pages(request.start, request.values)) as steps:
+                    async for step in steps:
+                        batch = self._build_batch(selection, request, step)
+                        start = self._continue_cut_answer(step.page, request.answer)
+                        if start is not None:
+                            batch.end = {**start, **window.shared_state}
                         yield batch
 
-    async def _read_answer(
-        self, selection: TimeFilter, window: TimeWindow, start: PageState, now: str
-    ) -> AsyncGenerator[tuple[Batch, PageState | None], None]:
-        """Yield the pages of one request for a window, from `start` on.
-
-        The last one comes with the position of a further request, if the API has cut its results off; see `caps`.
-        """
+    def _plan_request(self, selection: TimeFilter, window: TimeWindow, start: PageState, now: str) -> WindowRequest:
         shared_state = window.shared_state
         restart = None
         if RESTART_KEY in start:
             restart = msgspec.convert(start[RESTART_KEY], Restart)
             shared_state = {**shared_state, RESTART_KEY: start[RESTART_KEY]}
             start = omit_keys(start, RESTART_KEY)
-        is_plain_cursor = selection.is_open_ended and selection.field and len(self.options.endpoints) == 1
-        answer = CappedAnswer(selection, restart, is_resumed=bool(start)) if is_plain_cursor else None
+        is_plain_cursor = selection.is_open_ended and selection.field and len(self._plan.levels) == 1
+        return WindowRequest(
+            start=start,
+            values=self._build_values(now, restart.since if restart else window.since, window.until),
+            shared_state=shared_state,
+            after=window.after,
+            answer=CappedAnswer(selection, restart, is_resumed=bool(start)) if is_plain_cursor else None,
+        )
 
-        may_shift = self._memory is not None and self._memory.style.is_early
-        values = self._build_values(now, restart.since if restart else window.since, window.until)
-        async with contextlib.aclosing(self._levels.iter_pages(start, values)) as page_steps:
-            async for page, page_values, _, after in page_steps:
-                if answer and (problem := answer.explain_broken_restart(page, may_shift=may_shift)):
-                    self.context.report(
-                        MISSING_PAGES.attach(f"the API has cut its results off: {problem}", ASK_FOR_LESS)
-                    )
-                records = answer.select_new_rows(page) if answer else page.records
-                end = window.after if after is None else {**after, **shared_state}
-                batch = Batch(self.options.stream, records, None, end, page.size, page.rejected)
-                self._finish_batch(batch, selection, page_values)
-                if page.not_finite:
-                    self.context.count_changed_values("any field", "NaN or infinity became null", page.not_finite)
+    def _build_batch(self, selection: TimeFilter, request: WindowRequest, step: PageStep) -> Batch:
+        page = step.page
+        records: Sequence[Record] = page.records
+        if answer := request.answer:
+            may_shift = self._memory is not None and self._memory.style.is_early
+            if problem := answer.explain_broken_restart(page, may_shift=may_shift):
+                self.context.report(MISSING_PAGES.attach(f"the API has cut its results off: {problem}", ASK_FOR_LESS))
+            records = answer.select_new_rows(page)
 
-                further = self._continue_cut_answer(page, answer)
-                if further is not None:
-                    batch.end = {**further, **window.shared_state}
-                yield batch, further
+        end = request.after if step.after is None else {**step.after, **request.shared_state}
+        batch = Batch(self.options.stream, records, None, end, page.size, page.rejected)
+        self._finish_batch(batch, selection, step.values)
+        if page.not_finite:
+            self.context.count_changed_values("any field", "NaN or infinity became null", page.not_finite)
+        return batch
 
     def _continue_cut_answer(self, page: ApiPage, answer: CappedAnswer | None) -> PageState | None:
         """Return the position of the request for the rows that an API has cut off, if any. Raises Doubt without one."""
-        can_ask_again = "since" in self._placeholders and self._levels.is_read_only
+        if answer is None and page.cutoff is None:
+            return None
+        can_ask_again = "since" in self._plan.placeholders and self._levels.is_read_only
         if page.cutoff is None and page.fills_limit and answer and self._memory and can_ask_again:
             if answer.ends_above(self._memory.cursor):
                 problem = f"the API has sent only the {len(page.records):,} newest rows, which do not reach the cursor"
@@ -444,7 +465,7 @@ class HttpSource(
             since = self._widen_start(self._memory.rows.step_back(since) if self._memory else since)
         until = selection.until
         length = self.options.window
-        needs_end = length is not None or "until" in self._placeholders
+        needs_end = length is not None or "until" in self._plan.placeholders
         if selection.is_open_ended and needs_end:
             until = _format_now_as_cursor(since, now, self.context.clock())
             if self._memory and self._memory.style.format and self.options.sends_unformatted("until"):
@@ -452,7 +473,7 @@ class HttpSource(
             elif self.options.sends_unformatted("until"):
                 until = _spell_end_of_run(until, since, self.context.clock())
             elif is_local_time(since):
-                until = self._zone.to_local_time(until)
+                until = self._plan.zone.to_local_time(until)
             until = position.get("until", self._widen_bound("until", until))  # a resumed run keeps its end
         elif length is None:
             shared_state = {"from": since} if "from" in position else {}
@@ -472,8 +493,8 @@ class HttpSource(
 
     def _widen_bound(self, placeholder: str, value: Any) -> Any:
         """Let an incremental run ask for more if its bound would be sent as a local time that occurs twice."""
-        if any(name == placeholder and has_hour(form) for name, form in self._local_formats):
-            return self._zone.leave_repeated_hour(value, -1 if placeholder == "since" else 1)
+        if any(name == placeholder and has_hour(form) for name, form in self._plan.local_formats):
+            return self._plan.zone.leave_repeated_hour(value, -1 if placeholder == "since" else 1)
         return value
 
     def _split_window(self, since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
@@ -490,13 +511,13 @@ class HttpSource(
     ) -> list[tuple[Any, Any]]:
         """Cut a period into parts whose bounds are written like `example`. An error names the `option`."""
         try:
-            parts = self._zone.split_period(*bounds, step)
+            parts = self._plan.zone.split_period(*bounds, step)
         except ValueError as error:
             raise Permanent(f"{option}: {error}", code=option) from None
         return [self._spell_bounds(part, example) for part in parts]
 
     def _spell_bounds(self, bounds: tuple[Any, Any], example: Any) -> tuple[Any, Any]:
-        return self._zone.spell_bound(bounds[0], example), self._zone.spell_bound(bounds[1], example)
+        return self._plan.zone.spell_bound(bounds[0], example), self._plan.zone.spell_bound(bounds[1], example)
 
 
 def _spell_end_of_run(until: Any, since: Any, clock: float) -> Any:

@@ -10,7 +10,7 @@ request_timer: ContextVar[asyncio.Timeout | None] = ContextVar("request_timer", 
 
 @contextlib.contextmanager
 def pause_timeout() -> Iterator[None]:
-    """Stop the timer of `open_response` during a wait that is not the server's fault."""
+    """Stop the timer of `exchange_request` during a wait that is not the server's fault."""
     timer = request_timer.get()
     deadline = None if timer is None else timer.when()
     if timer is None or deadline is None or timer.expired():

@@ -23,7 +23,7 @@ from collect_node.plugin import Permanent, PluginContext, Retryable
 from plugins.http.answer import classify_response, is_success
 from plugins.http.client import HttpClient
 from plugins.http.echo import EchoFilter
-from plugins.http.fetch import HttpResponse, build_response, limit_response_size, read_body, translate_http_errors
+from plugins.http.fetch import HttpResponse, build_response, limit_response_size, read_body
 from plugins.http.redirects import (
     MAX_BROWSER_REDIRECTS,
     build_loop_error,
@@ -32,7 +32,7 @@ from plugins.http.redirects import (
     is_redirect,
 )
 from plugins.http.request import HttpRequest
-from plugins.http.session import require_session, throttle_request
+from plugins.http.session import RequestTurn, require_session
 from plugins.http.urls import is_same_origin
 from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
@@ -226,7 +226,7 @@ class SiteClient:
     async def _send_if_allowed(
         self, server: _Server, request: SiteRequest, read: ReadResponse[Result], *, is_large: bool
     ) -> Result:
-        from plugins.http.connector import open_response
+        from plugins.http.exchange import EXCHANGE_ERRORS, exchange_request, explain_exchange_error
 
         if not server.rules_loaded:
             await self._load_robots_rules(server, get_origin(request.url))
@@ -234,21 +234,26 @@ class SiteClient:
         if robots is not None and not robots.can_fetch(request.url, self.options.user_agent):
             raise Permanent(f"{request.url.partition('?')[0]}: {FORBIDDEN_REASON}", code="robots")
 
-        async with throttle_request(self.context, lambda: server.wait_for_delay(self.crawls)) as report_status:
+        async def read_response(response: "aiohttp.ClientResponse", built: HttpRequest) -> Result:
+            turn.report_status(response.status)
+            if "Set-Cookie" in response.headers and not request.is_anonymous:
+                cookies.update_cookies_from_headers(response.headers.getall("Set-Cookie"), built.url)
+            if not is_success(built.method, response.status):
+                self._raise_temporary_error(await self.echoes.mask_response(build_response(response, built)))
+            return await read(built, response)
+
+        async with RequestTurn(self.context) as turn:
+            await server.wait_for_delay(self.crawls)
+            turn.sent_at = time.monotonic()
             self.context.metrics.count("requests")
-            built = self._build_request(request)
+            built = msgspec.structs.replace(self._build_request(request), is_large=is_large)
             cookies = self.cookies
-            with translate_http_errors(built):
-                async with open_response(
-                    self._session, built.method, built.url, seconds=self.options.timeout, is_large=is_large,
-                    headers=built.headers, data=request.body, auto_decompress=not request.is_raw,
-                ) as response:  # fmt: skip
-                    report_status(response.status)
-                    if "Set-Cookie" in response.headers and not request.is_anonymous:
-                        cookies.update_cookies_from_headers(response.headers.getall("Set-Cookie"), built.url)
-                    if not is_success(built.method, response.status):
-                        self._raise_temporary_error(await self.echoes.mask_response(build_response(response, built)))
-                    return await read(built, response)
+            try:
+                return await exchange_request(
+                    self._session, built, read_response, data=request.body, auto_decompress=not request.is_raw
+                )
+            except EXCHANGE_ERRORS as error:
+                raise explain_exchange_error(error, self._session, built) from None
 
     def _build_request(self, request: SiteRequest) -> HttpRequest:
         options = self.options

@@ -131,14 +131,13 @@ class ConnectionRules(NetworkRules):
         The connection may also reach an SSH server and a sign-in page. Any other request to their hosts must pass the
         task's usual rules.
         """
-        from yarl import URL
-
         from plugins.http.urls import is_same_origin
 
         host = normalize_host(url.raw_host or "", http=True)
         port = url.port or 0
-        if any((page.origin(), page.path) == (url.origin(), url.path) for page in map(URL, self._sign_in_urls)):
-            return
+        for page in map(type(url), self._sign_in_urls):
+            if (page.origin(), page.path) == (url.origin(), url.path):
+                return
 
         if (host, port) in self._servers or (self._base is not None and is_same_origin(self._base, url)):
             self._require_below_base(url)

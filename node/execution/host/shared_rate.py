@@ -5,10 +5,9 @@ A key is *closed* while it admits no requests, because the server has reported a
 
 import asyncio
 import contextlib
-import dataclasses
 import math
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping
+from collections.abc import Awaitable, MutableMapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -159,17 +158,21 @@ def ensure_key_client(clients: MutableMapping[str, KeyClient], ask: Ask, key: st
         return client
 
 
-@dataclasses.dataclass
-class _Request:
+class _Request(msgspec.Struct):
     """One request to the server.
 
     Attributes:
+        claim: The id of its concurrency permit, if the key has such a limit.
+        renewal: Keeps that permit from expiring.
         probe: The id of the probe, if this request tests whether the rate limit that the server reported has ended.
         waited: The seconds that it has waited for such a rate limit to end.
 
     """
 
     kind: _ReservationKind
+    permit: Permit
+    claim: str = ""
+    renewal: asyncio.Task[None] | None = None
     probe: str = ""
     waited: float = 0.0
 
@@ -202,14 +205,17 @@ class SharedRate:
 
     async def take(self, amount: float = 1) -> None:
         await self._shard_budget.take(amount)
-        request = _Request(_ReservationKind(amount, self._rate, self._priority, needs_rate=True))
+        request = _Request(_ReservationKind(amount, self._rate, self._priority, needs_rate=True), Permit())
         await self._wait_for_reservation(request)
         if request.probe:  # the caller cannot report its response, so the other requests must not wait for it
-            await self._report_response(request, Permit())
+            await self._report_response(request)
 
-    @contextlib.asynccontextmanager
-    async def acquire_permit(self) -> AsyncIterator[Permit]:
-        """Hold a concurrency permit during the block, and wait for a reservation before it begins.
+    def acquire_permit(self) -> contextlib.AbstractAsyncContextManager[Permit]:
+        """Hold a concurrency permit during the block, and wait for a reservation before it begins."""
+        return _PermitBlock(self)
+
+    async def begin_request(self) -> _Request:
+        """Wait until one request may be sent. The caller must then call `end_request`.
 
         The reservation comes last, because any wait after it would bunch up requests.
         """
@@ -218,41 +224,50 @@ class SharedRate:
         if not (limited or rated or self._rate):
             raise Retryable(explain_missing_limit(self._key), code="rate")
 
-        request = _Request(_ReservationKind(1, self._rate, self._priority, needs_rate=not limited))
-        async with self._hold_permit() if limited else contextlib.nullcontext(Permit()) as permit:
-            try:
-                await self._wait_for_reservation(request)
-                yield permit
-            finally:
-                # Report before the permit is released, so that its next holder finds the key closed.
-                if permit.is_rate_limited or request.probe:
-                    await self._report_response(request, permit)
+        request = _Request(_ReservationKind(1, self._rate, self._priority, needs_rate=not limited), Permit())
+        try:
+            if limited:
+                request.claim = uuid.uuid4().hex
+                await self.wait_for_permit(request.claim)
+                request.renewal = asyncio.create_task(self._renew_permit_forever(request.claim))
+            await self._wait_for_reservation(request)
+        except BaseException:
+            await self.end_request(request)
+            raise
+        return request
+
+    async def end_request(self, request: _Request) -> None:
+        try:
+            # Report before the permit is released, so that its next holder finds the key closed.
+            if request.permit.is_rate_limited or request.probe:
+                await self._report_response(request)
+        finally:
+            if request.renewal is not None:
+                request.renewal.cancel()
+            if request.claim:
+                await self._send_update(RequestPermit(self._key, request.claim, "release", request.permit.outcome))
 
     async def wait_for_permit(self, request: str) -> None:
         """Wait for a permit. The caller must renew and release it."""
         claim = RequestPermit(self._key, request, "claim", priority=self._priority)
-        await self._retry_until_granted(lambda: self._ask(claim))
-
-    @contextlib.asynccontextmanager
-    async def _hold_permit(self) -> AsyncIterator[Permit]:
-        request = uuid.uuid4().hex
-        permit = Permit()
-        renewal = None
-        try:
-            await self.wait_for_permit(request)
-            renewal = asyncio.create_task(self._renew_permit_forever(request))
-            yield permit
-        finally:
-            if renewal is not None:
-                renewal.cancel()
-            await self._send_update(RequestPermit(self._key, request, "release", permit.outcome))
+        answered_at = read_boottime()
+        while True:
+            try:
+                if await self._ask(claim):
+                    return
+            except Refused as refused:
+                await self._pause_after_refusal(refused, answered_at)
+            else:
+                answered_at = read_boottime()
+                self.refusal = None
 
     async def _renew_permit_forever(self, request: str) -> None:
         while not _is_current_task_cancelled():  # on Python 3.11 a call can swallow the cancel
             await asyncio.sleep(RENEWAL_INTERVAL)
             await self._send_update(RequestPermit(self._key, request, "renew"))
 
-    async def _report_response(self, request: _Request, permit: Permit) -> None:
+    async def _report_response(self, request: _Request) -> None:
+        permit = request.permit
         await self._send_update(ReportResponse(self._key, request.probe, permit.is_rate_limited, permit.retry_after))
 
     async def _send_update(self, call: RequestPermit | ReportResponse) -> None:
@@ -261,30 +276,32 @@ class SharedRate:
             async with asyncio.timeout(RENEWAL_INTERVAL):
                 await self._ask(call)
 
-    async def _retry_until_granted(self, attempt: Callable[[], Awaitable[bool]]) -> None:
-        answered = read_boottime()
-        while True:
-            try:
-                if await attempt():
-                    return
-                answered = read_boottime()
-                self.refusal = None
-            except Refused as refused:
-                self.refusal = refused
-                if read_boottime() > answered + GRANT_TIMEOUT:
-                    raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
-                await asyncio.sleep(RETRY_DELAY)
+    async def _pause_after_refusal(self, refused: Refused, answered_at: float) -> None:
+        """Wait before the next call. Raises Retryable if no node has answered for `GRANT_TIMEOUT`."""
+        self.refusal = refused
+        if read_boottime() > answered_at + GRANT_TIMEOUT:
+            raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
+        await asyncio.sleep(RETRY_DELAY)
 
     async def _wait_for_reservation(self, request: _Request) -> None:
         self._client.waiting_count += 1
+        answered_at = read_boottime()
         try:
-            await self._retry_until_granted(lambda: self._request_reservation(request))
+            while True:
+                try:
+                    reservation = await self._client.request_reservation(request.kind)
+                except Refused as refused:
+                    await self._pause_after_refusal(refused, answered_at)
+                    continue
+                if await self._follow_answer(request, *reservation):
+                    return
+                answered_at = read_boottime()
+                self.refusal = None
         finally:
             self._client.waiting_count -= 1
 
-    async def _request_reservation(self, request: _Request) -> bool:
-        """Wait for one answer. Returns whether the request may be sent now. Raises Refused, or Retryable."""
-        at, answer = await self._client.request_reservation(request.kind)
+    async def _follow_answer(self, request: _Request, at: float | None, answer: Reservations) -> bool:
+        """Wait as the answer says. Returns whether the request may be sent now. Raises Retryable."""
         if at is None:
             if answer.is_closed:
                 self._count_closed_wait(request, answer.retry_after)
@@ -292,10 +309,13 @@ class SharedRate:
             return False
 
         request.probe = answer.probe
-        wait = at - read_boottime()
-        if wait > 0:
-            await asyncio.sleep(wait)
-        return bool(request.probe) or read_boottime() <= at + self._compute_max_lateness(answer.interval)
+        lateness = read_boottime() - at
+        if lateness < 0:
+            await asyncio.sleep(-lateness)
+            lateness = read_boottime() - at
+        return (
+            lateness <= MAX_LATENESS or bool(request.probe) or lateness <= self._compute_max_lateness(answer.interval)
+        )
 
     def _compute_max_lateness(self, interval: float) -> float:
         if self._client.waiting_count * interval <= MAX_LATENESS / 10:
@@ -312,6 +332,20 @@ class SharedRate:
                 give_up_after=CLOSED_KEY_TIMEOUT,
                 code="busy",
             )
+
+
+class _PermitBlock:
+    """The block of `SharedRate.acquire_permit`. A class costs a third of the calls of a generator."""
+
+    def __init__(self, rate: SharedRate) -> None:
+        self._rate = rate
+
+    async def __aenter__(self) -> Permit:
+        self._request = await self._rate.begin_request()
+        return self._request.permit
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._rate.end_request(self._request)
 
 
 def _is_current_task_cancelled() -> bool:

@@ -205,12 +205,14 @@ async def _reach_web_server(context: PluginContext) -> None:
     import aiohttp
     from yarl import URL
 
-    from plugins.http.connector import open_response
+    from plugins.http.exchange import exchange_request
+    from plugins.http.fetch import read_body
+    from plugins.http.request import HttpRequest
     from plugins.http.session import require_session
 
+    request = HttpRequest(method="HEAD", url=URL(context.options.url), headers={}, timeout=PROBE_TIMEOUT)
     try:
-        async with open_response(require_session(context), "HEAD", URL(context.options.url), seconds=PROBE_TIMEOUT):
-            return
+        await exchange_request(require_session(context), request, read_body)
     except (aiohttp.ClientError, OSError) as error:
         raise Permanent(f"{context.options.url} does not answer", code="connection") from error
 

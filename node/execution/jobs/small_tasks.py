@@ -49,7 +49,7 @@ from node.execution.jobs.small_runs import is_small_run
 from node.execution.jobs.source_templates import SourceOptions
 from node.execution.pipeline.progress import add_drops
 from node.execution.pipeline.sinks import is_same_position
-from node.execution.pipeline.source import ReadAheadSource, Reading
+from node.execution.pipeline.source import BegunReading, ReadAheadSource
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.error_documents import reject_error_document
 from plugins.catalog.capabilities import RunCommit
@@ -95,7 +95,7 @@ class SmallTask:
         self._shape = lease.shape
         self._spec = spec
         self._owner = owner
-        self._reading = Reading()
+        self._reading = BegunReading()
         if rate := lease.job.rate:
             self._budget = RateLimiter(rate, self._shape.plugins.process_host.monotonic)
 

@@ -16,7 +16,7 @@ from node.spec.masks import conceal_position
 CreateSource = Callable[[], Awaitable[Source]]
 
 
-class Reading(msgspec.Struct):
+class BegunReading(msgspec.Struct):
     """A source that is read without a pipeline: its instance, the context and the result of its `collect`."""
 
     plugin: Source | None = None
@@ -125,7 +125,7 @@ class ReadAheadSource(ShardSource):
 
     """
 
-    def __init__(self, plugins: JobPlugins, reading: Reading) -> None:
+    def __init__(self, plugins: JobPlugins, reading: BegunReading) -> None:
         super().__init__(plugins, plugins.create_source)
         self.plugin = reading.plugin
         self._stream = reading.stream

@@ -43,7 +43,7 @@ class RunningJobs:
         if number is not None:
             self._bundle_numbers |= dict.fromkeys(bundle.specs, number)
         first = bundle.first
-        is_only_run = first.mode == "full" and first.sink_run == FIRST_RUN and not first.is_command
+        is_only_run = first.mode == "full" and first.sink_run == FIRST_RUN and not first.run_policy.keeps_state_in_sink
         if not (is_only_run and self._start_small_tasks(bundle)):
             for job in bundle:
                 self._start_job(job)

@@ -44,8 +44,7 @@ def mask_text(text: str, values: frozenset[str]) -> str:
 
 def may_contain_secret(data: bytes, values: frozenset[str]) -> bool:
     """Tell quickly whether `mask_text` could find a value. It assumes that letters and digits are not escaped."""
-    lowered = data.lower()
-    return any(part in lowered for part in _list_plain_parts(values))
+    return any(map(data.lower().__contains__, _list_plain_parts(values)))
 
 
 @lru_cache(maxsize=64)

@@ -85,7 +85,7 @@ class StatusEnvelope(NamedTuple):
 
 def read_codes(document: Any) -> dict[Keys, Code]:
     """Return the fields of a response that say how the request went, whether it has data or not."""
-    return _select_codes(dict(_iter_fields(document)))
+    return _select_codes(dict(_iter_fields(document))) if isinstance(document, dict) else {}
 
 
 def read_message(document: Any) -> str:
@@ -104,6 +104,8 @@ def list_status_fields(holder: Mapping[str, Any]) -> set[str]:
 
 def read_status_envelope(document: Any) -> StatusEnvelope | None:
     """Describe a response that has nothing but a code, a message and empty data. Returns None for any other."""
+    if not isinstance(document, dict):
+        return None
     fields = dict(_iter_fields(document))
     codes = _select_codes(fields)
     if not codes or len(fields) > MAX_ENVELOPE_FIELDS:
@@ -139,7 +141,7 @@ def read_envelope_with_detail(document: Any) -> StatusEnvelope | None:
 
     `{"code": 429, "msg": "…", "data": {"retryAfter": 3}}` is an error, but the same form with another code is a record.
     """
-    if not isinstance(document, Mapping):
+    if not isinstance(document, dict):
         return None
     details = [key for key, value in document.items() if _is_detail(key, value)]
     envelope = read_status_envelope({**document, **dict.fromkeys(details)}) if details else None
@@ -151,8 +153,8 @@ def read_envelope_with_detail(document: Any) -> StatusEnvelope | None:
 def _is_detail(key: str, value: Any) -> bool:
     if not _has_name((key,), _DETAIL_NAME):
         return False
-    values = list(value.values()) if isinstance(value, Mapping) else [value]
-    return len(values) <= MAX_DETAIL_FIELDS and not any(isinstance(inner, list | Mapping) for inner in values)
+    values = list(value.values()) if isinstance(value, dict) else [value]
+    return len(values) <= MAX_DETAIL_FIELDS and not any(isinstance(inner, list | dict) for inner in values)
 
 
 def _is_number(code: Code) -> bool:
@@ -161,11 +163,11 @@ def _is_number(code: Code) -> bool:
 
 def _iter_fields(document: Any, path: Keys = ()) -> Iterator[tuple[Keys, Any]]:
     """Yield the fields at the top of a response, with the fields of its header in place of the header itself."""
-    if not isinstance(document, Mapping):
+    if not isinstance(document, dict):
         return
     for key, value in document.items():
         keys = (*path, key)
-        if not isinstance(value, Mapping):
+        if not isinstance(value, dict):
             yield keys, value
             continue
 
@@ -209,7 +211,7 @@ def _is_status_flag(keys: Keys, value: Any) -> bool:
 
 def _is_empty(value: Any) -> bool:
     """Check for null, an empty value, or a page without rows such as `{"list": [], "total": 0}`."""
-    if not isinstance(value, Mapping):
+    if not isinstance(value, dict):
         return value in (None, "", [])
     rest = [inner for key, inner in value.items() if not _is_about_pages(key, inner)]
     # `{"count": 3}` is data, and so is an object whose own fields all happen to be null.
@@ -218,7 +220,7 @@ def _is_empty(value: Any) -> bool:
 
 
 def _has_list(value: Any) -> bool:
-    return isinstance(value, list) or (isinstance(value, Mapping) and any(map(_has_list, value.values())))
+    return isinstance(value, list) or (isinstance(value, dict) and any(map(_has_list, value.values())))
 
 
 def _is_about_pages(key: str, value: Any) -> bool:

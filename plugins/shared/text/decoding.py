@@ -147,14 +147,16 @@ def decode_text(
         find_labels: Finds the labels in the document itself. It is called only if they matter.
 
     """
+    # ISO-2022-JP and UTF-16 can pass as UTF-8, but then they have these control characters.
+    has_controls = b"\x1b$" in body or b"\0" in body
+    if body.isascii() and not has_controls:
+        return DecodedText(body)
     form, mark_length = detect_unicode_form(body)
     if form:
         return _decode_as(body[mark_length:], form)
 
-    is_utf8 = body.isascii() or is_decodable(body, UTF8)
-    # ISO-2022-JP and UTF-16 can pass as UTF-8, but then they have these control characters.
-    has_controls = b"\x1b$" in body or b"\0" in body
-    if is_utf8 and not has_controls and (body.isascii() or REAL_UTF8.search(body.decode())):
+    is_utf8 = is_decodable(body, UTF8)
+    if is_utf8 and not has_controls and REAL_UTF8.search(body.decode()):
         return DecodedText(body)
     if stated:
         return _decode_as(body, find_codec(stated))

@@ -82,7 +82,7 @@ class WorkerBundleHarness:
 
     def _on_report(self, report: JobReport | BundleReport) -> None:
         if isinstance(report, BundleReport):
-            ends = {key.task: "together" for _, keys in report.done for key in keys}
+            ends = {key.task: "together" for alike in report.done for key in alike.keys}
         elif report.state == "progress":
             self.has_progressed.add(report.key.task)
             return
