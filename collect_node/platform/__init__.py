@@ -8,6 +8,7 @@
     loops       the event loop, and the signals that stop a program
     sockets     TCP options, and sockets for the processes of one user
     machine     the clock, the identity of the host, and the user
+    capacity    the cores and the memory that a process may use
     terminal    the standard streams and the keyboard
     windows     the functions of Windows that Python does not wrap
 

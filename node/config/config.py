@@ -4,7 +4,6 @@ Environment variables, flags and node.example.toml derive from these declaration
 The docstring of a section appears in the example file, and the first sentence of a key is the help of its flag.
 """
 
-import os
 import re
 import socket
 from collections.abc import Iterator, Mapping
@@ -17,6 +16,7 @@ import psutil
 from collect_node._plugin.context import MAX_DOWNLOAD
 from collect_node._plugin.hosts import is_loopback
 from collect_node._plugin.options import about
+from collect_node.platform.capacity import count_cores, limit_memory
 from collect_node.platform.machine import find_home_folder
 from collect_node.schema.cluster import NODE_ROLES
 from node.config import values as v
@@ -294,22 +294,28 @@ class ResourcesConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     workers: Annotated[
         int,
-        about("Busy worker processes; 0 for one per CPU. Each serves one tenant; more tenants take turns."),
+        about(
+            "Busy worker processes; 0 for one per core that the node may use. Each serves one tenant; more tenants "
+            "take turns."
+        ),
         v.make_int_parser(0, 256),
     ] = 0
     worker_memory: Annotated[
         int,
         about(
-            'The most memory that one worker may use, such as "2GiB"; 0 for half of this host\'s memory. '
-            "A worker that uses more is killed. Its shards continue from the last commit."
+            'The most memory that one worker may use, such as "2GiB"; 0 for half of the memory of this host or '
+            "container. A worker that uses more is killed. Its shards continue from the last commit."
         ),
         v.parse_memory,
     ] = 0
     concurrency: Annotated[
         int,
-        about("Shards that run at once on this node, 1 to 10000. More shards need more memory and open files."),
-        v.make_int_parser(1, 10_000),
-    ] = 64
+        about(
+            "Shards that run at once on this node, up to 10000; 0 for 32 per worker, from 64 to 1024. More shards need "
+            "more memory and open files."
+        ),
+        v.make_int_parser(0, 10_000),
+    ] = 0
 
 
 class RootConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -641,11 +647,13 @@ def _is_key_set(entries: Mapping[str, RawSetting], key: str) -> bool:
 
 def _build_config(source: Path | None, values: Mapping[str, Any], cwd: Path) -> Config:
     """Group the parsed values into their sections, and fill in the defaults that depend on this host."""
+    workers = values.get("resources.workers") or count_cores()
     host_defaults = {
         "node.name": _get_host_name(),
         "node.data_dir": KEYS["node.data_dir"].default.expanduser(),
-        "resources.workers": os.cpu_count() or 1,
-        "resources.worker_memory": psutil.virtual_memory().total // 2,
+        "resources.workers": workers,
+        "resources.worker_memory": limit_memory(psutil.virtual_memory().total) // 2,
+        "resources.concurrency": min(max(64, 32 * workers), 1024),
     }
     values = {**values, **{key: values.get(key) or default for key, default in host_defaults.items()}}  # also for 0
 

@@ -47,7 +47,7 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.click("Roll back")
             await tab.visit("#/settings")
             await tab.wait_for_text("Revision 3 is in use")
-            assert node.app.core.executor.concurrency == 64
+            assert node.app.core.executor.concurrency == node.app.config.resources.concurrency
             await add_rule(tab)
             await tab.visit("#/settings/backup")
             await tab.click("Drill now")

@@ -18,6 +18,7 @@ from collect_node._data import ordering
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node._plugin.tree import escape_name, matches_pattern
 from collect_node.platform import find_unsupported
+from collect_node.platform.capacity import count_cores
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source
 from collect_node.schema.losses import Loss
@@ -578,7 +579,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
 def _choose_shards(table: Table) -> int | None:
     """Choose enough shards for all cores, or one for a small file. None: the node's default of four."""
     source = table.get("source")
-    cores = os.cpu_count() or 1
+    cores = count_cores()
     file = files.to_local_path(source.get("path")) if isinstance(source, dict) else None
     with contextlib.suppress(OSError, ValueError):
         is_small = file and file.name != MANIFEST_FILE and file.is_file() and file.stat().st_size < SMALL_FILE_BYTES

@@ -3,11 +3,11 @@
 import contextlib
 import functools
 import importlib
-import os
 import selectors
 import socket
 from collections.abc import Iterator
 
+from collect_node.platform.capacity import count_cores
 from collect_node.platform.loops import preload_loop
 from node.base.tuning import freeze_loaded_objects, reserve_fork
 from node.commands.copy.job import CopyJob
@@ -30,9 +30,7 @@ def start_workers(job: CopyJob, registry: Registry) -> Iterator[None]:
     """
     try:
         if reserve_fork() and registry.has_loaded_only_own_plugins():
-            _fork_workers(
-                min(job.task.spec.limits.shards or MAX_FORKED_WORKERS, os.cpu_count() or 1), _list_modules(job)
-            )
+            _fork_workers(min(job.task.spec.limits.shards or MAX_FORKED_WORKERS, count_cores()), _list_modules(job))
         else:
             start_spare_worker()
         yield

@@ -2,6 +2,7 @@
 
     runner             hands jobs to the workers, and delivers their reports
     worker_pool        assigns jobs to worker processes, and shares the workers between tenants
+    job_costs          measures the jobs of bundles, so that cheap ones fill one worker before the next
     worker_process     the node's end of one worker process
     watchdog           when a worker must be killed for a hang or its memory, and which tasks then run alone
     blocked_code       finds the line at which an outside plugin blocks, from within its worker

@@ -3,14 +3,13 @@
 The caller limits how many jobs run at once. No plugin runs on the node's event loop, because nothing could interrupt it
 there.
 
-The jobs of a bundle are divided among the workers. A job that reports anything but a plain success *leaves* its
-bundle, and is tracked on its own.
+The jobs of a bundle are divided among the workers; see `job_costs`. A job that reports anything but a plain success
+*leaves* its bundle, and is tracked on its own.
 """
 
 import asyncio
 import itertools
 import math
-import os
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from collect_node._plugin.remedies import wording
+from collect_node.platform.capacity import count_cores
 from collect_node.plugin import Retryable
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
@@ -36,6 +36,7 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS
+from node.execution.workers.job_costs import JobCosts, describe_kind
 from node.execution.workers.watchdog import MemoryLimits, MemoryScope, Scopes
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import WorkerOwner
@@ -59,11 +60,13 @@ class _BundleEntry(NamedTuple):
     Attributes:
         bundle: The whole bundle, as the runner has accepted it.
         jobs: The jobs of this part that have neither finished nor left the bundle.
+        kind: The result of `describe_kind`.
 
     """
 
     bundle: JobBundle
     jobs: set[JobKey]
+    kind: bytes
 
 
 @dataclass(slots=True, eq=False)
@@ -91,7 +94,7 @@ class Runner:
         on_report: Called on the node's event loop for each job: any number of times with the state "progress", then
             once with the final state.
         log: Writes a structured log line, as `log(event, **fields)`.
-        workers: The maximum number of worker processes; None for one per CPU.
+        workers: The maximum number of worker processes; None for one per core.
         worker_memory: The maximum bytes of memory that one worker may use.
         worker_registry: The "module:callable" that creates the plugin registry in a worker.
         policy_of: Returns the policy of a tenant, or None if it has none.
@@ -127,6 +130,7 @@ class Runner:
         self._counters = PluginCounters()
         self._entries: dict[JobKey, _JobEntry] = {}
         self._bundles: dict[int, _BundleEntry] = {}
+        self._costs = JobCosts()
         self._numbers = itertools.count()
         self._unleased: dict[JobKey, asyncio.Queue[JobReport]] = {}
         self._all_ended: asyncio.Event | None = None
@@ -156,7 +160,7 @@ class Runner:
             ask=ask,
         )
         self.memory = MemoryLimits(worker_memory)
-        self._pool = WorkerPool(owner, workers or os.cpu_count() or 1, self.memory)
+        self._pool = WorkerPool(owner, workers or count_cores(), self.memory)
 
     def submit_job(self, job: Job) -> None:
         """Start the job.
@@ -328,15 +332,15 @@ class Runner:
         scopes = self._find_scopes(info.job, info.task_spec)
         timeout = _compute_hard_timeout(info)
 
-        # Even out the load of the workers, because each job may need much CPU time. Jobs that run together
-        # share their commits, so the bundle is divided no further than that.
+        kind = describe_kind(info.job.tenant, info.task_spec)
+        full_load = self._costs.count_full_load(kind)
         load = sum(worker.load for worker in self._pool.list_live_workers())
-        share = math.ceil((load + len(unstarted)) / self._pool.size)
-        while unstarted and (worker := self._pool.choose_worker(info.job.tenant, scopes)) is not None:
+        share = max(full_load, math.ceil((load + len(unstarted)) / self._pool.size))
+        while unstarted and (worker := self._pool.choose_worker(info.job.tenant, scopes, full_load)) is not None:
             room = share - worker.load if worker.load < share else len(unstarted)  # the others serve other tenants
             part = {key: unstarted.pop(key) for key in list(unstarted)[:room]}
             number = next(self._numbers)
-            self._bundles[number] = _BundleEntry(bundle, set(part))
+            self._bundles[number] = _BundleEntry(bundle, set(part), kind)
             worker.start_bundle(number, JobBundle(info.job, part), timeout)
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
@@ -349,6 +353,7 @@ class Runner:
         if progress.done:
             self._on_report(BundleReport(bundle_entry.bundle, progress.done))
         for alike in progress.done:
+            self._costs.count_ended_jobs(bundle_entry.kind, len(alike.keys))
             for key in self._entries.keys() & alike.keys:  # it was told to stop, but too late
                 if (successor := self._remove_job_entry(key)) is not None:
                     self.submit_job(successor)
@@ -380,6 +385,7 @@ class Runner:
     def _on_tick(self) -> None:
         loop = asyncio.get_running_loop()
         self._pool.on_tick(loop.time())
+        self._costs.measure_jobs(self._pool.cpu_seconds)
         self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)
 
 

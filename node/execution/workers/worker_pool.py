@@ -9,11 +9,11 @@ callers already hold a worker, so two nodes could otherwise wait for each other,
 The deliveries of sites belong to that group, so a hostile one cannot stall or crash the workers of other tasks. A job
 of the group avoids workers that are strained, if necessary with a few more workers.
 
-A job goes to the worker of its tenant that has the fewest jobs. So does each part of a bundle. A new worker starts
-while all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a
-job that no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so
-that their steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there
-are more tenants than workers, they take turns.
+A job goes to the worker of its tenant that has the fewest jobs. So does each part of a bundle, unless its jobs are
+cheap. A new worker starts while all are busy and there is room. Without room, an idle worker of another tenant is
+replaced. If there is none, a job that no worker can take waits, and the pool drains a busy worker for it: its jobs
+commit and report "stopped", so that their steward leases them again without counting an attempt. A tenant gives up its
+surplus workers first. If there are more tenants than workers, they take turns.
 
 A worker that gives up its place is *parked*, if there is memory for it: it stays idle until its tenant gets a place
 again. Starting a process and importing its plugins costs more than a hundred small jobs, and tenants that take turns
@@ -153,9 +153,15 @@ class WorkerPool:
         if job.key.kind == JobKind.WARM and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
             self._owner.emit(build_unstarted_report(job))
 
-    def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
-        """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
-        return None if self._queues else self._find_worker(tenant, scopes)
+    def choose_worker(self, tenant: str, scopes: Scopes = (), full_load: int = 0) -> Worker | None:
+        """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start.
+
+        `full_load`: a busy worker with fewer jobs is preferred to an idle one.
+        """
+        if self._queues:
+            return None
+        unfilled = (worker for worker in self._list_available_workers(tenant, scopes) if 0 < worker.load < full_load)
+        return next(unfilled, None) or self._find_worker(tenant, scopes)
 
     def keep_warm_worker(self, tenant: str, scopes: Scopes = ()) -> None:
         """Keep one idle worker, because more jobs of the tenant will come that use the same outside plugins."""

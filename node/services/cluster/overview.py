@@ -2,7 +2,6 @@
 
 import asyncio
 import heapq
-import os
 import shutil
 import time
 from collections import Counter, deque
@@ -13,6 +12,7 @@ import msgspec
 import psutil
 
 from collect_node.grouping import sum_pairs
+from collect_node.platform.capacity import count_cores
 from collect_node.schema.cluster import (
     MAX_LAGGING_TASKS,
     NODE_ROLES,
@@ -62,6 +62,7 @@ class ClusterOverview:
         self.core = host.core
         self._samples: deque[tuple[float, dict[str, float]]] = deque()
         self._process = psutil.Process()
+        self._cores = count_cores()
         self._rate_history: deque[float] = deque(maxlen=HISTORY_LENGTH)
         self.report = HealthReport(host)
 
@@ -94,7 +95,7 @@ class ClusterOverview:
         queued = sum(len(group.pending) for groups in self.core.scheduler.bulk.values() for group in groups)
         return {
             **{name: round(rate, 1) for name, rate in rates.items()},
-            "cpu": round(min(1.0, rates["cpu"] / (os.cpu_count() or 1)), 3),
+            "cpu": round(min(1.0, rates["cpu"] / self._cores), 3),
             "rss": float(self._process.memory_info().rss + self._host.memory.total),
             "running": float(self.core.executor.running_count),
             "queued": float(queued),

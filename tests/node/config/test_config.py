@@ -296,3 +296,9 @@ def test_commented_examples_are_valid(tmp_path: Path) -> None:
     config = load_config(write_config(tmp_path, text.replace("/srv/collect", ".")), {}, {}, cwd=tmp_path)
     assert (config.node.name, set(config.exec.programs)) == ("collector-1", {"orders", "tap-mysql"})
     assert set(config.stores) == {"mysql", "postgresql", "mongodb", "rabbitmq", "redis"}
+
+
+@pytest.mark.parametrize(("workers", "stated", "expected"), [(1, 0, 64), (8, 0, 256), (200, 0, 1024), (8, 10, 10)])
+def test_the_default_concurrency_follows_the_workers(tmp_path: Path, workers: int, stated: int, expected: int) -> None:
+    file = write_config(tmp_path, f"[resources]\nworkers = {workers}\nconcurrency = {stated}\n")
+    assert load_config(file, {}, {}, cwd=tmp_path).resources.concurrency == expected

@@ -41,7 +41,7 @@ def test_a_setting_takes_effect_and_is_rolled_back(mesh: RunningNode, capsys: Ca
     run_config(capsys, "rollback", str(first))
     assert executor.concurrency == 5
     run_config(capsys, "unset", "limits.concurrency")
-    assert executor.concurrency == 64
+    assert executor.concurrency == mesh.app.config.resources.concurrency
     history = run_config(capsys, "history", "limits.concurrency")
     assert [each["changes"][0]["after"] for each in history[:2]] == [None, 5]
     assert run_command(["config", "list"]) == OK
