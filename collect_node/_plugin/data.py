@@ -262,6 +262,8 @@ def is_reload_record(batch: Batch) -> bool:
 def list_batch_fields(batch: Batch) -> list[str]:
     """List the fields that the schema or any record of a batch has."""
     records = batch.records
+    if type(records) is list and len(records) == 1 and not batch.schema.fields:
+        return list(records[0])
     shapes: Iterable[Iterable[str]]
     if type(records) is list or not isinstance(records, EncodedRows | Columns):  # the second test is slow
         shapes = dict.fromkeys(map(tuple, records))

@@ -21,7 +21,7 @@ DUPLICATE_KEY = "a JSON object that repeats a key kept only one value of that ke
 AMBIGUOUS_KEY = "an expression read a JSON object that repeats a key, and sees only one value of such a key"
 """The reason for the input of an expression, because SQL may take the first value or the last."""
 _STRING = re.compile(r'"(?:[^"\\]|\\.)*+"', re.DOTALL)
-_SPACES = (b" ", b"\t", b"\r", b"\n")
+_SPACED_COLONS = {space: bytes([space]) + b":" for space in b" \t\r\n"}
 
 
 class DuplicateKey(ValueError):
@@ -85,7 +85,8 @@ def has_all_members(values: Sequence[object], text: bytes) -> bool:
     A dropped member takes a colon with it. Flat objects need not be encoded: it is enough to count the ends of keys.
     """
     keys = sum(map(len, [value for value in values if type(value) is dict]))
-    if text.count(b'":') == keys and not [space for space in _SPACES if space in text and space + b":" in text]:
+    spaced = [colon for space, colon in _SPACED_COLONS.items() if space in text and colon in text]
+    if text.count(b'":') == keys and not spaced:
         return True
     with contextlib.suppress(ValueError, RecursionError):
         return not has_escaped_colon(text) and msgspec.json.encode(values).count(b":") == text.count(b":")

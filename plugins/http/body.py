@@ -86,7 +86,7 @@ def decompress_body(body: bytes, limit: int) -> bytes:
 def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     """Detect the format of a body. `path`: the path of the URL."""
     path = path.lower().removesuffix(".gz")
-    for body_format, pattern in _FORMAT_PATTERNS:
+    for body_format, pattern in () if content_type == "application/json" else _FORMAT_PATTERNS:
         if pattern.search(content_type) or ("json" not in content_type and pattern.search(path)):
             return body_format
     return "xml" if body.lstrip()[:1] == b"<" else "json"

@@ -83,7 +83,7 @@ class EchoFilter:
 
         A credential in the query of a link raises none, because many APIs repeat it in the link to the next page.
         """
-        may_be_utf_16 = b"\0" in body[:4]
+        may_be_utf_16 = 0 in body[:4]
         if not values or not (may_be_utf_16 or may_contain_secret(body, values)):
             return body
 

@@ -1,4 +1,4 @@
-"""The cores and the memory of a process, with the files of control groups as Docker, Kubernetes and systemd have them."""
+"""The cores and the memory of a process, with the files of control groups as containers and systemd have them."""
 
 import os
 import subprocess

@@ -11,11 +11,14 @@ from cachetools import LRUCache
 
 from collect_node.schema.spec import DEFAULT_PRIORITY, TaskSpec
 from node.spec.shape_keys import derive_shapes
+from plugins.http.session import CONNECTIONS_PER_HOST
 
 FULL_WORKER_SECONDS = 0.1
 """The CPU time that the open jobs of a worker may need together, before another worker gets some."""
-MIN_JOB_SECONDS = 0.0001
-"""No job counts as cheaper. The CPU time of a process is known only to a hundredth of a second."""
+CPU_RESOLUTION = 0.01
+"""The steps in which the system counts the CPU seconds of a process."""
+MAX_KEYED_LOAD = 256
+"""A worker's share of the jobs with a `rate_key` on a full node. Other jobs would wait for its connections instead."""
 MAX_KINDS = 256
 
 
@@ -47,12 +50,15 @@ class JobCosts:
             return
         for kind, count in self._ended.items():
             if 2 * count > total:
-                self._seconds[kind] = max((cpu_seconds - self._measured_cpu) / count, MIN_JOB_SECONDS)
+                self._seconds[kind] = max(cpu_seconds - self._measured_cpu, CPU_RESOLUTION) / count
             else:
                 self._seconds.pop(kind, None)
         self._ended.clear()
         self._measured_cpu = cpu_seconds
 
-    def count_full_load(self, kind: bytes) -> int:
+    def count_full_load(self, kind: bytes, *, has_rate_key: bool) -> int:
         """Return the number of such jobs that one worker takes before the next; 0 if their cost is unknown."""
-        return int(FULL_WORKER_SECONDS / self._seconds[kind]) if kind in self._seconds else 0
+        if kind not in self._seconds:
+            return 0
+        most = MAX_KEYED_LOAD if has_rate_key else CONNECTIONS_PER_HOST
+        return min(most, int(FULL_WORKER_SECONDS / self._seconds[kind]))

@@ -333,7 +333,7 @@ class Runner:
         timeout = _compute_hard_timeout(info)
 
         kind = describe_kind(info.job.tenant, info.task_spec)
-        full_load = self._costs.count_full_load(kind)
+        full_load = self._costs.count_full_load(kind, has_rate_key=bool(info.spec.limits.rate_key))
         load = sum(worker.load for worker in self._pool.list_live_workers())
         share = max(full_load, math.ceil((load + len(unstarted)) / self._pool.size))
         while unstarted and (worker := self._pool.choose_worker(info.job.tenant, scopes, full_load)) is not None:

@@ -44,14 +44,15 @@ def mask_text(text: str, values: frozenset[str]) -> str:
 
 def may_contain_secret(data: bytes, values: frozenset[str]) -> bool:
     """Tell quickly whether `mask_text` could find a value. It assumes that letters and digits are not escaped."""
-    return any(map(data.lower().__contains__, _list_plain_parts(values)))
+    return max(map(data.lower().find, _list_plain_parts(values)), default=-1) >= 0
 
 
 @lru_cache(maxsize=64)
 def _list_plain_parts(values: frozenset[str]) -> set[bytes]:
     """List the longest run of letters and digits in each value and in each of its Base64 forms."""
     texts = (text for value in values for text in (value, *_list_base64_forms(value)))
-    return {max(re.split(r"[^A-Za-z0-9]", text), key=len).lower().encode() for text in texts}
+    parts = {max(re.split(r"[^A-Za-z0-9]", text), key=len).lower().encode() for text in texts}
+    return {part for part in parts if not any(other in part for other in parts - {part})}  # the shorter one is found
 
 
 @lru_cache(maxsize=64)

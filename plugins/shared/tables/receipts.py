@@ -6,7 +6,6 @@ any time from storing a task's rows again.
 """
 
 import base64
-import functools
 import re
 import zlib
 from collections.abc import Iterable
@@ -32,14 +31,13 @@ def parse_task_place(task: str) -> TaskPlace | None:
     return TaskPlace(match[1], int(match[2], 16)) if match else None
 
 
-@functools.lru_cache(maxsize=1024)  # a group commit asks three times for each of its tasks
 def locate_receipt(task: str) -> TaskPlace | None:
     """Do what `parse_task_place` does, for a database, which lists a submission among its tasks under a special name.
 
     The first task of a submission keeps its own state. So a task that is submitted alone needs no second entry.
     """
-    place = parse_task_place(task)
-    return TaskPlace(f"(submission {place.submission})", place.number) if place and place.number else None
+    match = _TASK_ID.fullmatch(task)
+    return TaskPlace(f"(submission {match[1]})", int(match[2], 16)) if match and match[2] != "000" else None
 
 
 class Receipts:

@@ -148,7 +148,7 @@ def decode_text(
 
     """
     # ISO-2022-JP and UTF-16 can pass as UTF-8, but then they have these control characters.
-    has_controls = b"\x1b$" in body or b"\0" in body
+    has_controls = 0 in body or (0x1B in body and b"\x1b$" in body)
     if body.isascii() and not has_controls:
         return DecodedText(body)
     form, mark_length = detect_unicode_form(body)

@@ -197,7 +197,9 @@ class StoredStates:
 
         One statement reads both, because a receipt may become an identity at any time.
         """
-        places = _locate_receipts(keys)
+        return await self._find_stored_places(_locate_receipts(keys))
+
+    async def _find_stored_places(self, places: Mapping[StateKey, tuple[StateKey, int]]) -> set[StateKey]:
         submissions = {row for row, _ in places.values()}
         stored = await self._select_rows(IDENTITIES, "identity", [*places, *submissions])
         receipts = {row: Receipts.decode(text) for row in submissions for (text,) in stored[row]}
@@ -246,7 +248,7 @@ class StoredStates:
     async def fence_new_tasks(self, keys: Collection[StateKey]) -> None:
         """Keep others from storing the first state of these tasks. Raises Retryable if one of them was faster."""
         await self._lock_receipts(keys)
-        if await self.find_known_tasks(keys):
+        if await self._find_stored_places(self._places):
             raise Retryable(f"{self.db.label}: another executor has stored the same run", code="conflict")
 
     async def detach_receipt(self, key: StateKey) -> None:

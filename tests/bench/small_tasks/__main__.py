@@ -14,7 +14,7 @@ import re
 import statistics
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
-from functools import partial
+from pathlib import Path
 
 import uvloop
 
@@ -22,13 +22,14 @@ from tests.bench import rates, ratios
 from tests.bench.figures import Figure
 from tests.bench.peers import PAGE
 from tests.bench.small_tasks import meters, paced, workloads
+from tests.bench.small_tasks.against import COMPARISONS, compare_costs
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
 from tests.bench.small_tasks.probe import Request
 
 TABLE = re.compile(r"(?<=<!-- make bench ONLY=small-tasks -->\n).*?(?=<!-- end -->)", re.DOTALL)
-REAL_TASKS = 4000
-FETCH_TASKS = 8000
+REAL_TASKS = 20_000
+FETCH_TASKS = 20_000
 EMPTY_TASKS = 100_000
 MESH_SIZES = (1, 3, 10)
 TASKS_PER_NODE = 4000
@@ -39,8 +40,6 @@ PACED_SECONDS = 30
 STEADY_RATE = 100
 """Real tasks a second, which a rate limit allows. Three nodes on two cores then have time to spare."""
 MAX_CONSISTENCY_MS = 1000
-ROUNDS = 3
-"""How often this tree and another revision take turns."""
 LOOP = "x the loop"
 
 
@@ -238,63 +237,47 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
 }
 
 
-def compare_revision(lab: Lab, revision: str) -> Figure:
-    """Compare the rate of empty tasks with that of another revision. The limit is meant for 3.3.0.
-
-    That version ran empty tasks in an executor of their own, which no real task could use.
-    """
-    tasks = meters.BATCH_SIZE * lab.scale_count(EMPTY_TASKS // meters.BATCH_SIZE)
-    with (
-        ratios.extract_revision(revision) as code,
-        rates.run_nodes(1, "lan") as (our_urls, _),
-        rates.run_nodes(1, "lan", code=code) as (other_urls, _),
-    ):
-        ours, other = (partial(_measure_rate, urls, tasks) for urls in (our_urls, other_urls))
-        result = ratios.compare_alternately(ours, other, rounds=ROUNDS)
-    remark = f"{result.ours:,.0f} and {result.other:,.0f} tasks/s"
-    return Figure(f"empty, against {revision}", 100 * result.ratio, "% of its rate", remark, at_least=40)
-
-
-def _measure_rate(urls: Sequence[str], tasks: int) -> float:
-    return uvloop.run(rates.run_tasks(urls, tasks))
-
-
-async def report_rows(lab: Lab, rows: Sequence[str]) -> list[Figure]:
-    figures = []
+async def report_rows(lab: Lab, rows: Sequence[str]) -> AsyncIterator[Figure]:
     for row in rows:
         async for figure in ROWS[row](lab):
-            print(figure.format_row(), flush=True)
-            figures.append(figure)
-    return figures
+            yield figure
+
+
+async def _print_figures(figures: AsyncIterator[Figure]) -> list[Figure]:
+    printed = []
+    async for figure in figures:
+        print(figure.format_row(), flush=True)
+        printed.append(figure)
+    return printed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.small_tasks", description=__doc__)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; by default all")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the numbers of tasks")
-    parser.add_argument("--against", metavar="REVISION", help="also compare the rate of empty tasks with its rate")
+    parser.add_argument("--against", metavar="REVISION", help=f"compare with it instead: {', '.join(COMPARISONS)}")
+    parser.add_argument("--rounds", type=int, default=3, help="how often the two revisions take turns")
     flags = parser.parse_args()
-    rows = flags.rows or list(ROWS)
-    if unknown := set(rows) - ROWS.keys():
-        parser.error(f"unknown rows: {', '.join(sorted(unknown))}; choose from {', '.join(ROWS)}")
+    known = COMPARISONS if flags.against else ROWS
+    rows = flags.rows or list(known)
+    if unknown := set(rows) - known.keys():
+        parser.error(f"unknown rows: {', '.join(sorted(unknown))}; choose from {', '.join(known)}")
     if "queues" in rows and not meters.PEERS_PYTHON.exists():
         parser.error(f"{meters.PEERS_PYTHON} is missing; `make bench ONLY=small-tasks` installs it")
 
     was_quiet = rates.is_quiet()
     head = "| measured | result | limit | rate and CPU time, or median |\n|---|---:|---|---|"
     print(head, flush=True)
-    with run_api() as api:
+    with run_api() as api, ratios.extract_revision(flags.against) as tree:
         lab = Lab(api, flags.scale)
-        figures = uvloop.run(report_rows(lab, rows))
-        if flags.against:
-            figures.append(compare_revision(lab, flags.against))
-            print(figures[-1].format_row())
+        measured = compare_costs(lab, Path(tree), rows, flags.rounds) if flags.against else report_rows(lab, rows)
+        figures = uvloop.run(_print_figures(measured))
 
     machine = f"Measured on {rates.describe_machine()}."
     if not (was_quiet and rates.is_quiet()):
         machine += " Other programs were busy, so rates and latencies are not comparable."
     print(machine)
-    if not flags.rows and flags.scale == 1:
+    if not (flags.rows or flags.against) and flags.scale == 1:
         text = "\n".join([machine, "", head, *(figure.format_row() for figure in figures), ""])
         PAGE.write_text(TABLE.sub(text, PAGE.read_text()))
     return 0 if all(figure.is_good for figure in figures) else 1

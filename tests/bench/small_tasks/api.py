@@ -1,6 +1,8 @@
 """The API of the benchmark. `GET /KIND/NUMBER` answers at once with a list of one small record, except for these kinds:
 
 document  30 fields, some of them null, nested or missing
+envelope  a list of one record, inside an object with a total
+object    one record, without a list
 rows      30 records
 retry     fails once
 mixed     a document after a delay; 5 % of the URLs are dead, and 5 % fail once
@@ -59,6 +61,10 @@ def serve_api(listener: socket.socket) -> None:
             failed_paths.add(request.path)
             return web.Response(status=503 if kind == "faulty" else 500)
         records = [record | {"id": f"{number}-{index}"} for index in range(count_records(kind, number))]
+        if kind == "envelope":
+            return web.json_response({"data": records, "meta": {"total": 1, "next": None}})
+        if kind == "object":
+            return web.json_response(records[0])
         return web.json_response(records) if records else web.Response(status=404)
 
     app = web.Application()

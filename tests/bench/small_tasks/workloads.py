@@ -1,7 +1,7 @@
 """The real task, changed in one way at a time, and the plain loop that does the same work.
 
-The kinds "document", "rows", "retry" and "mixed" differ in what the API answers; see `api`. "compute" has a transform
-with expressions, "python" has a function as its source, and "parquet" writes into a folder.
+"compute" has a transform with expressions, "python" has a function as its source, and "parquet" writes into a folder.
+The other kinds differ in what the API answers; see `api`.
 """
 
 import asyncio
