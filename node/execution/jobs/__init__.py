@@ -36,6 +36,7 @@
     small_tasks        lets small tasks read alone, and write together
     open_shapes        what the small tasks of one shape share in a worker
     source_templates   the options of each small task's source, checked by their difference
+    gathering          lets the small tasks of batches go on in groups once they have read
     commit_queue       gathers the commits of small runs with equal sinks
     small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned

@@ -10,16 +10,12 @@ import msgspec
 from collect_node.plugin import PluginContext, Sink
 from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.job_info import JobInfo
+from node.execution.jobs.gathering import MAX_GROUP_RECORDS, MAX_GROUP_TASKS, Gathering
 from plugins.catalog.capabilities import CommitsGroups, RunCommit, require_capability
 
-MAX_GROUP_TASKS = 400
-MAX_GROUP_RECORDS = 20_000
-"""The numbers of tasks and of records at which a group of commits is full."""
 MAX_LINGER = 0.1
 """Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
-MAX_SMALL_TASK_WAIT = 0.2
-"""Seconds for which a group waits for the tasks that are still reading. Its own jobs occupy the node meanwhile."""
-SMALL_TASK_POLL_INTERVAL = 0.02
+POLL_INTERVAL = 0.02
 MIN_EARLY_GROUP = 16
 """The number of commits from which a group does not wait for the sink's `commit_interval`, if no task is reading."""
 IDLE_ROUND = 0.0003
@@ -63,12 +59,12 @@ class CommitQueue:
     for nothing, the groups grow with the load, and a locked table delays only its own tasks.
 
     Attributes:
-        readers: The number of tasks in batches that are still reading their source, and will then add a commit.
+        gathering: The tasks of batches that will add a commit.
 
     """
 
     def __init__(self, sink_class: type[Sink]) -> None:
-        self.readers = 0
+        self.gathering = Gathering()
         self._sink_class = sink_class
         self._waiting: dict[RunCommit, asyncio.Future[bool]] = {}
         self._records = 0
@@ -98,19 +94,13 @@ class CommitQueue:
             self._answer_commits(list(self._waiting), ())
             await sink.shutdown()
 
-    async def _wait_for_small_tasks(self) -> None:
-        """Wait for the sink's interval, and then briefly while most tasks are still reading."""
-        deadline = time.monotonic() + MAX_SMALL_TASK_WAIT
-        while not self._is_full():
-            now = time.monotonic()
-            readers = self.readers
+    async def _wait_for_interval(self) -> None:
+        """Wait for the sink's `commit_interval`."""
+        while not self._is_full() and time.monotonic() < self._next_commit_at:
             # Tasks that have all ended may take every place of the node, so a wait would bring no others.
-            is_complete = len(self._waiting) >= MIN_EARLY_GROUP and not readers
-            is_too_soon = now < self._next_commit_at and not is_complete
-            expects_more = now < deadline and 0 < len(self._waiting) < readers
-            if not (is_too_soon or expects_more):
+            if len(self._waiting) >= MIN_EARLY_GROUP and not self.gathering.readers:
                 return
-            await asyncio.sleep(SMALL_TASK_POLL_INTERVAL)
+            await asyncio.sleep(POLL_INTERVAL)
 
     def _is_full(self) -> bool:
         return len(self._waiting) >= MAX_GROUP_TASKS or self._records >= MAX_GROUP_RECORDS
@@ -127,7 +117,7 @@ class CommitQueue:
                 return
 
     async def _form_group(self) -> list[RunCommit]:
-        await self._wait_for_small_tasks()
+        await self._wait_for_interval()
         await self._linger_while_busy()
         group = list[RunCommit]()
         records = 0

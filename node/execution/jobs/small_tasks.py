@@ -1,7 +1,7 @@
 """Runs small tasks: each reads its source alone, and all are written together.
 
     task: source ─┐
-    task: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
+    task: source ─┼─> `gathering` ─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
     task: source ─┘
 
 A small task has its own source, limits, log and errors. All else is worked out once for its shape; see `open_shapes`.
@@ -148,25 +148,32 @@ class SmallTask:
         if not shape.is_usable or (source := await self._open_source()) is None:
             return None
 
-        # A commit waits for the tasks of a batch that are still reading, but not for lone tasks.
+        # The tasks of a batch wait for each other. A lone task waits for none, and none waits for it.
         is_in_batch = self._lease.job.batch is not None
         reading = self._reading
-        queue = shape.commits
-        queue.readers += is_in_batch
+        gathering = shape.commits.gathering
+        if is_in_batch:
+            gathering.add_reader()
         try:
             reading.context = self._lease.build_collect_context(self.key.task)
             reading.stream = stream = source.collect(reading.context)
-            try:
-                while batch := await self.control.wait_interruptibly(stream.__anext__):
-                    check_batch_type(batch)
-                    reading.batches.append(batch)
-                    if not self._may_read_on(source, is_in_batch=is_in_batch):
-                        return None
-            except StopAsyncIteration:
-                reading.has_ended = True
-            return await self._build_commit() if reading.has_ended and shape.can_write_together else None
+            while batch := await self.control.wait_interruptibly(stream.__anext__):
+                check_batch_type(batch)
+                reading.batches.append(batch)
+                if not self._may_read_on(source, is_in_batch=is_in_batch):
+                    return None
+        except StopAsyncIteration:
+            reading.has_ended = True
         finally:
-            queue.readers -= is_in_batch
+            if is_in_batch:
+                gathering.remove_reader()
+
+        if not reading.has_ended:
+            return None
+        self._read_at = shape.plugins.process_host.monotonic()
+        if is_in_batch:
+            await gathering.join_group(sum([len(batch.records) for batch in reading.batches]))
+        return await self._build_commit() if shape.can_write_together else None
 
     async def _open_source(self) -> Source | None:
         """Create the source. Returns None if its options need a job from the start."""
@@ -212,8 +219,6 @@ class SmallTask:
     async def _build_commit(self) -> tuple[RunCommit, JobCounts] | None:
         shape = self._shape
         batches = self._reading.batches
-        monotonic = shape.plugins.process_host.monotonic
-        self._read_at = monotonic()
         counts = JobCounts()
         for batch in batches:
             is_first = not counts.read
@@ -232,7 +237,7 @@ class SmallTask:
             if batches[index].dropped or result.dropped:
                 self._count_drops(counts, batches[index], result)
         counts.skipped = counts.read - counts.written
-        self._transformed_at = monotonic()
+        self._transformed_at = shape.plugins.process_host.monotonic()
 
         if not await self._may_publish(counts):
             return None

@@ -25,4 +25,7 @@ def test_a_rare_kind_does_not_pass_for_cheap_beside_many_cheap_jobs() -> None:
     costs.count_ended_jobs(b"get", 1000)
     costs.count_ended_jobs(b"function", 1)
     costs.measure_jobs(0.6)
-    assert (costs.count_full_load(b"get", has_rate_key=True), costs.count_full_load(b"function", has_rate_key=True)) == (200, 0)
+    assert (
+        costs.count_full_load(b"get", has_rate_key=True),
+        costs.count_full_load(b"function", has_rate_key=True),
+    ) == (200, 0)
