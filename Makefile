@@ -192,7 +192,8 @@ chaos: $(VENV)/ready demo-sites stress
 		LATE_SECONDS=60 LATE_ROWS_PER_SECOND=1000 $(BIN)/python -m pytest -q -s tests/scenarios/test_late_rows.py \
 		tests/scenarios/test_site_network.py tests/scenarios/test_many_tables.py tests/scenarios/test_single_tasks.py \
 		tests/node/commands/migrate/test_verdicts.py tests/node/commands/migrate/kill_chaos.py \
-		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
+		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py \
+		tests/scenarios/batch_chaos.py
 
 stress: $(VENV)/ready
 	CAMPAIGN=1 $(BIN)/python -m pytest -q -s tests/scenarios/test_overload.py $(PYTEST_ARGS)

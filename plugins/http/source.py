@@ -246,7 +246,8 @@ class HttpSource(
 
         if memory and context.resume is None:  # a resumed run has not seen the earlier pages
             self.highest_cursor = selection.get_highest_value()
-        self._report_notes(selection)
+        if selection.field or self._plan.local_formats:
+            self._report_notes(selection)
         for report in self._encodings:
             await report.remember_guesses(context)
 

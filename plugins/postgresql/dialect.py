@@ -345,7 +345,9 @@ class Postgresql(ServerDatabase):
 
     def _interpolate_values(self, statement: str, values: Sequence[Any]) -> str:
         first, *rest = statement.split(PLACEHOLDER)
-        text = first + "".join([_format_parameter(value) + part for value, part in zip(values, rest, strict=True)])
+        quote = postgresql_copy.quote_literal
+        literals = [_format_array(value) if isinstance(value, list | tuple) else quote(value) for value in values]
+        text = first + "".join([literal + part for literal, part in zip(literals, rest, strict=True)])
         if PLACEHOLDER in text:  # it would end the script early
             raise Permanent(f"{self.label}: a name holds a NUL character, which PostgreSQL cannot store", code="value")
         return text
@@ -1423,11 +1425,9 @@ def _number_placeholders(statement: str) -> str:
     return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
 
 
-def _format_parameter(value: Any) -> str:
-    """Write a parameter as a literal without a type. The statement must cast a list to the type of its array."""
-    if isinstance(value, list | tuple):
-        return f"ARRAY[{', '.join(map(postgresql_copy.quote_literal, value))}]"
-    return postgresql_copy.quote_literal(value)
+def _format_array(values: Sequence[Any]) -> str:
+    """Write a parameter as literals without a type. The statement must cast it to the type of its array."""
+    return f"ARRAY[{', '.join(map(postgresql_copy.quote_literal, values))}]"
 
 
 def _find_codec(encoding: str) -> str:

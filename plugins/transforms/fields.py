@@ -458,7 +458,8 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
         if self._step is not None and self._step.depends_on_zone(batch.schema):
             self.context.internal.time_zones.report_use("expression")
         parsed = [field for field in batch.schema.fields if self.options.flatten or field.name in self.options.types]
-        report_duplicate_keys(batch.records, parsed, self._note_changed)
+        if parsed:
+            report_duplicate_keys(batch.records, parsed, self._note_changed)
 
     def apply_to_keys(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
@@ -571,9 +572,10 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
     def _change_rows(self, batch: Batch, unfiltered: NumberedRows, evaluated: NumberedRows) -> Batch:
         """Apply the steps that follow the expressions. It gets the rows of `batch` before and after these."""
         inputs, schema, errors = evaluated
-        self._note_hashed_json(list(inputs.values()), schema)
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
-        self._cast_and_mask(inputs, output, schema, errors)
+        if self._changes:
+            self._note_hashed_json(list(inputs.values()), schema)
+            self._cast_and_mask(inputs, output, schema, errors)
 
         records = list(batch.records) if errors else []
         kept = [number for number in output if number not in errors]
@@ -636,6 +638,8 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
 
     def _map_schema(self, schema: Schema, present: Iterable[str]) -> Schema:
         """Return the schema of the output. `present`: the names in the records, which may be repeated."""
+        if not (schema.fields or self.options.types):
+            return schema
         fields = schema.index_fields()
         if not fields.keys() >= self.options.types.keys():
             # To declare a cast field in its place, the other undeclared fields get a type that sinks infer.

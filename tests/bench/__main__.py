@@ -8,17 +8,15 @@ import asyncio
 import os
 import statistics
 import sys
-import tomllib
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 from typing import Any
 
 import structlog
 
 from node.base.tuning import tune_interpreter
 from tests.bench import counts, kept_runs, rates, ratios
+from tests.bench.figures import LIMITS
 
-LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 SLACK = 1.03
 GROUPS = ("counts", "ratios", "kept-runs", "rates")
 BENCHMARKS = {

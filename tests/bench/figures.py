@@ -1,7 +1,11 @@
 """A measured value with its limit, as a row of a Markdown table."""
 
 import math
+import tomllib
+from pathlib import Path
 from typing import NamedTuple
+
+LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 
 
 class Figure(NamedTuple):

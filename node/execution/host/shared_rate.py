@@ -8,7 +8,7 @@ import contextlib
 import math
 import uuid
 from collections.abc import Awaitable, MutableMapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -59,7 +59,7 @@ def explain_missing_limit(key: str) -> str:
     return f"the key {key!r} has no limit; an admin sets one with `collect config set concurrency.{key} '{{max = 4}}'`"
 
 
-class _ReservationKind(NamedTuple):
+class _ReservationKind(msgspec.Struct, frozen=True):
     """The fields of `RequestReservations` that the requests of one call have in common."""
 
     amount: float
@@ -68,7 +68,7 @@ class _ReservationKind(NamedTuple):
     needs_rate: bool
 
 
-class _Reservation(NamedTuple):
+class _Reservation(msgspec.Struct, frozen=True):
     """The answer for one request. `at`: the time of its reservation on this host's clock; None if it has got none."""
 
     at: float | None
@@ -123,7 +123,7 @@ class KeyClient:
         reservations = self._unsent.pop(kind)
         sent_at = read_boottime()
         try:
-            answer = await self.ask(RequestReservations(self.key, len(reservations), *kind))
+            answer = await self.ask(RequestReservations(self.key, len(reservations), *msgspec.structs.astuple(kind)))
         except Exception as error:  # noqa: BLE001 -- each request raises it
             for reservation in reservations:
                 if not reservation.done():
@@ -293,7 +293,7 @@ class SharedRate:
                 except Refused as refused:
                     await self._pause_after_refusal(refused, answered_at)
                     continue
-                if await self._follow_answer(request, *reservation):
+                if await self._follow_answer(request, reservation.at, reservation.answer):
                     return
                 answered_at = read_boottime()
                 self.refusal = None

@@ -97,6 +97,7 @@ class OpenShape:
             names.
         can_write_together: False if each task needs transforms of its own.
         shares_source_context: False if each task must prepare its source by itself, as an outside plugin's.
+        publishable_sizes: The numbers of rows, above 0, with which a run has passed `check_finished_run`.
 
     """
 
@@ -115,6 +116,7 @@ class OpenShape:
         self.opened = asyncio.Event()
         self._expires_at = host.monotonic() + SHAPE_SECONDS
         self._reads_clock = False
+        self.publishable_sizes = set[int]()
         self._notes = LRUCache[Any, Fields](MAX_NOTES)
         if has_job_placeholders(job.spec) or not _may_be_small_task(plugins):
             self.opened.set()

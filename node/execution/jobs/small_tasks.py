@@ -257,12 +257,18 @@ class SmallTask:
     async def _may_publish(self, counts: JobCounts) -> bool:
         if explain_unusable_run(counts.read, counts.written, counts.drops, min_records=self._lease.job.min_records):
             return False
+        shape = self._shape
+        if counts.written in shape.publishable_sizes:
+            return True
+
         # Only a run that would replace rows by nothing asks the sink about its own task.
-        plugins = self.plugins if self._shape.replaces_rows and not counts.written else self._shape.plugins
+        plugins = self.plugins if shape.replaces_rows and not counts.written else shape.plugins
         try:
             await check_finished_run(FinishedRun(plugins, JobCounts(written=counts.written)))
         except CollectError:
             return False
+        if counts.written:
+            shape.publishable_sizes.add(counts.written)
         return True
 
     async def _publish_run(self, commit: RunCommit, counts: JobCounts) -> bool:

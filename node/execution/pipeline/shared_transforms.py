@@ -11,7 +11,7 @@ transforms its rows again, which has no side effect.
 import asyncio
 import time
 from collections.abc import Hashable, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import msgspec
 from cachetools import FIFOCache
@@ -54,6 +54,7 @@ class SharedTransforms:
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
         self._transforms: list[Transform] = []
+        self._steps: list[TransformsManyRuns] = []
         self._reaches_nested: list[bool] = []
         self._bindings = FIFOCache[Hashable, BoundNames | None](MAX_LAYOUTS)
         self._queue_key: Hashable = None
@@ -64,9 +65,8 @@ class SharedTransforms:
         plugins = self._plugins
         for index in range(len(plugins.info.spec.transform)):
             self._transforms.append(await plugins.create_transform(index))
-        self._reaches_nested = [
-            require_capability(each, TransformsManyRuns).reaches_nested for each in self._transforms
-        ]
+        self._steps = [require_capability(each, TransformsManyRuns) for each in self._transforms]
+        self._reaches_nested = [step.reaches_nested for step in self._steps]
         bind_solo_keys(plugins, is_resumed=False)
         bind_mask_keys(plugins, self._transforms, Batch("", [], None, None), None)
 
@@ -89,9 +89,10 @@ class SharedTransforms:
         layout = tuple(map(self._describe_layout, traces))
         if None in layout:
             return None
-        if layout not in self._bindings:
-            self._bindings[layout] = self._bind_names(traces)
-        names = self._bindings[layout]
+        try:
+            names = self._bindings[layout]
+        except KeyError:
+            names = self._bindings[layout] = self._bind_names(traces)
         return None if names is _UNBOUND else ([_build_result(trace) for trace in traces], names)
 
     def _apply_at_once(self, batch: Batch) -> StepResults | None:
@@ -137,9 +138,9 @@ class SharedTransforms:
         If a transform would report a notice about any of the row batches, the result is None for all of them.
         """
         steps: list[StepResults] = [[] for _ in batches]
-        for transform in self._transforms:
+        for transform in self._steps:
             given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]
-            results = cast("TransformsManyRuns", transform).apply_to_many(given)
+            results = transform.apply_to_many(given)
             if results is None:
                 return [None] * len(batches)
 

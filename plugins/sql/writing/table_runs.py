@@ -4,6 +4,7 @@ The table must end as if their runs had written one after the other. So a run ne
 records lack: an upsert keeps the stored value there, and a new row gets the default.
 """
 
+import functools
 import operator
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
@@ -105,9 +106,10 @@ def plan_rounds(
     because it may have other fields, and because its task must learn if the database refuses it.
     """
     absent = {}
+    fold = functools.cache(fold_case)  # documents combine their fields in many ways
     for fields in {run.fields for run in runs}:
-        folded = set(map(fold_case, fields))
-        absent[fields] = frozenset(field for field in write.values.keys() - fields if fold_case(field) not in folded)
+        folded = set(map(fold, fields))
+        absent[fields] = frozenset(field for field in write.values.keys() - fields if fold(field) not in folded)
 
     owners = [run for run in runs for batch in run.batches for _ in batch.records]
     rows = [RunRow(place, absent[run.fields]) for place, run in enumerate(owners)]

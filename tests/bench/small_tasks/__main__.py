@@ -19,9 +19,9 @@ from pathlib import Path
 import uvloop
 
 from tests.bench import rates, ratios
-from tests.bench.figures import Figure
+from tests.bench.figures import LIMITS, Figure
 from tests.bench.peers import PAGE
-from tests.bench.small_tasks import meters, paced, workloads
+from tests.bench.small_tasks import calls, meters, paced, workloads
 from tests.bench.small_tasks.against import COMPARISONS, compare_costs
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
@@ -30,6 +30,9 @@ from tests.bench.small_tasks.probe import Request
 TABLE = re.compile(r"(?<=<!-- make bench ONLY=small-tasks -->\n).*?(?=<!-- end -->)", re.DOTALL)
 REAL_TASKS = 20_000
 FETCH_TASKS = 20_000
+SLOW_TASKS = 4000
+"""For single submits, and for Celery."""
+PROFILED_TASKS = 6000
 EMPTY_TASKS = 100_000
 MESH_SIZES = (1, 3, 10)
 TASKS_PER_NODE = 4000
@@ -57,19 +60,22 @@ async def _measure_real_load(lab: Lab, *, nodes: int = 1, is_bulk: bool = True) 
     """Return the cost of real tasks, and the CPU seconds of the plain loop just before."""
     async with run_database("PostgreSQL") as sink:
         loop = await measure_plain_loop(lab, sink)
-        return await measure_load(lab, Load(sink.build_real_task, REAL_TASKS, sink, nodes, is_bulk)), loop
+        tasks = REAL_TASKS if is_bulk else SLOW_TASKS
+        return await measure_load(lab, Load(sink.build_real_task, tasks, sink, nodes, is_bulk)), loop
 
 
 async def report_real(lab: Lab) -> AsyncIterator[Figure]:
     cost, loop = await _measure_real_load(lab)
-    yield Figure("real", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=6)
-    yield Figure("real, the main process alone", cost.main_cpu / loop, LOOP, at_most=2)
+    yield Figure("real", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=3)
+    cores = math.ceil(PACE * cost.cpu)
+    yield Figure(f"real, for {PACE:,} tasks/s in bulk", cores, "cores", "fully busy, without the API and the database")
+    yield Figure("real, the main process alone", cost.main_cpu / loop, LOOP, at_most=0.5)
     yield _make_latency_figure("status during real", cost.latencies["status"])
 
 
 async def report_three_nodes(lab: Lab) -> AsyncIterator[Figure]:
     cost, loop = await _measure_real_load(lab, nodes=3)
-    yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=8)
+    yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=4)
     yield _make_latency_figure("status during real, on three nodes", cost.latencies["status"])
 
 
@@ -89,9 +95,24 @@ async def report_growth(lab: Lab) -> AsyncIterator[Figure]:
         yield Figure(f"{mesh}, real without the idle cost", cost.task_cpu / loop, LOOP, remark)
 
 
+async def report_calls(lab: Lab) -> AsyncIterator[Figure]:
+    """Count the calls of Python functions. Unlike CPU time, they hardly depend on the host."""
+    plain = await calls.profile_kind(lab, "plain", PROFILED_TASKS)
+    limit = LIMITS["a plain task: calls in the worker"]
+    yield Figure("plain, in the worker", plain.worker_calls, "calls", f"{plain.all_calls:.0f} in all", at_most=limit)
+    for nodes in (3, 6):
+        count = (await calls.profile_kind(lab, "plain", nodes * PROFILED_TASKS // 2, nodes=nodes)).all_calls
+        yield Figure(f"plain, on {nodes} nodes", count / plain.all_calls, "x the calls on one", at_most=1.35)
+
+
 async def report_responses(lab: Lab) -> AsyncIterator[Figure]:
     async with run_database("PostgreSQL") as sink:
-        for kind, tasks, limit in (("plain", 3000, 4), ("document", 1500, 4), ("rows", 1000, 5), ("mixed", 4000, 6)):
+        for kind, tasks, limit in (
+            ("plain", REAL_TASKS, 2),
+            ("document", 10_000, 3),
+            ("rows", 2000, 5),
+            ("mixed", 4000, 6),
+        ):
             [cost], bookkeeping = await workloads.measure_batches(lab, sink, kind, [tasks])
             loop = await workloads.measure_loop(lab, sink, kind)
             yield Figure(kind, cost.cpu / loop.cpu, LOOP, _describe_cost(cost), at_most=limit)
@@ -142,18 +163,18 @@ async def report_paced_submits(lab: Lab) -> AsyncIterator[Figure]:
 async def report_fetch(lab: Lab) -> AsyncIterator[Figure]:
     loop = await measure_plain_loop(lab)
     cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
-    yield Figure("fetch", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=6)
+    yield Figure("fetch", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=4.5)
     yield _make_latency_figure("status during fetch", cost.latencies["status"])
 
 
 async def report_queues(lab: Lab) -> AsyncIterator[Figure]:
     for name in ("taskiq", "Celery"):
         loop = await measure_plain_loop(lab)
-        cpu = meters.measure_queue(lab, f"fetch_with_{name.lower()}", FETCH_TASKS // 2)
+        cpu = meters.measure_queue(lab, f"fetch_with_{name.lower()}", FETCH_TASKS if name == "taskiq" else SLOW_TASKS)
         yield Figure(f"fetch in {name} and Redis", cpu / loop, LOOP, f"{cpu * 1000:.2f} ms each")
         if name == "taskiq":
             cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
-            yield Figure("fetch, against taskiq", cost.cpu / cpu, "x taskiq", _describe_cost(cost), at_most=1)
+            yield Figure("fetch, against taskiq", cost.cpu / cpu, "x taskiq", _describe_cost(cost), at_most=0.7)
 
 
 async def report_sinks(lab: Lab) -> AsyncIterator[Figure]:
@@ -218,6 +239,7 @@ async def report_bulk_commands(lab: Lab) -> AsyncIterator[Figure]:
 
 ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "real": report_real,
+    "calls": report_calls,
     "responses": report_responses,
     "variants": report_variants,
     "folder": report_folder_growth,

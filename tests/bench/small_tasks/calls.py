@@ -7,7 +7,7 @@ import argparse
 import contextlib
 import functools
 import itertools
-import pstats
+import json
 import signal
 import tempfile
 from collections import Counter
@@ -26,7 +26,6 @@ from tests.scenarios.mesh import Mesh, wait_until
 
 Function = tuple[str, int, str]
 """Its file, line and name."""
-BUILT_IN = "~"
 
 
 class Profiles(NamedTuple):
@@ -46,8 +45,11 @@ class Profiles(NamedTuple):
 
 
 def _count_calls(profiles: Iterable[Path]) -> Counter[Function]:
-    stats = pstats.Stats(*map(str, profiles)).stats
-    return Counter({function: figures[1] for function, figures in stats.items() if function[0] != BUILT_IN})
+    calls = Counter[Function]()
+    for profile in profiles:
+        for file, line, name, count in json.loads(profile.read_text()):
+            calls[file, line, name] += count
+    return calls
 
 
 async def profile_tasks(
@@ -72,6 +74,14 @@ async def profile_tasks(
 
 def _list_files(folder: Path, suffix: str) -> set[Path]:
     return set(folder.glob(f"*{suffix}"))
+
+
+async def profile_kind(lab: Lab, kind: str, tasks: int, *, nodes: int = 1) -> Profiles:
+    """Profile tasks of one of the kinds of `workloads`, which write into PostgreSQL."""
+    async with run_database("PostgreSQL") as sink:
+        return await profile_tasks(
+            lab, sink, functools.partial(workloads.build_task, lab, sink, kind), tasks, nodes=nodes
+        )
 
 
 @contextlib.asynccontextmanager

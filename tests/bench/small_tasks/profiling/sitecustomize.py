@@ -1,6 +1,10 @@
-"""Profiles a process from one SIGUSR2 to the next, and writes the result to `$BENCH_PROFILES/PID.prof`."""
+"""Counts the calls of a process from one SIGUSR2 to the next, and writes them to `$BENCH_PROFILES/PID.prof` as JSON.
+
+`pstats` would lose calls, because the generated methods of all dataclasses and named tuples have one name there.
+"""
 
 import cProfile
+import json
 import os
 import signal
 from pathlib import Path
@@ -11,7 +15,10 @@ _profiles: list[cProfile.Profile] = []
 def _toggle_profile(*_: object) -> None:
     path = Path(os.environ["BENCH_PROFILES"], f"{os.getpid()}.started")
     if _profiles:
-        _profiles.pop().dump_stats(path)
+        profile = _profiles.pop()
+        profile.disable()
+        counts = [(entry.code, entry.callcount) for entry in profile.getstats() if not isinstance(entry.code, str)]
+        path.write_text(json.dumps([(code.co_filename, code.co_firstlineno, code.co_name, n) for code, n in counts]))
         path.rename(path.with_suffix(".prof"))
     else:
         path.touch()
