@@ -36,6 +36,8 @@ _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 _CSV_HEADER = re.compile(r'(?:(?<![^,;\t|\r\n])(?:"[^"]*+")++|[^\r\n])++')
 """The first row. A name in quotes may have line breaks."""
+_HALF_CHARACTER = re.compile(rb"(?<!\\)\\u[dD][89abAB][0-9a-fA-F]{2}(?=[^\\])")
+"""The first half of a surrogate pair without the second, as an API leaves it when it cuts an emoji off."""
 WEB_PAGE = "a web page"
 USE_CRAWL = Phrase("use-crawl", "to collect fields of web pages, use the source `crawl`")
 
@@ -85,10 +87,11 @@ def decompress_body(body: bytes, limit: int) -> bytes:
 
 def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     """Detect the format of a body. `path`: the path of the URL."""
-    path = path.lower().removesuffix(".gz")
-    for body_format, pattern in () if content_type == "application/json" else _FORMAT_PATTERNS:
-        if pattern.search(content_type) or ("json" not in content_type and pattern.search(path)):
-            return body_format
+    if content_type != "application/json":  # the usual one needs no search
+        path = path.lower().removesuffix(".gz")
+        for body_format, pattern in _FORMAT_PATTERNS:
+            if pattern.search(content_type) or ("json" not in content_type and pattern.search(path)):
+                return body_format
     return "xml" if body.lstrip()[:1] == b"<" else "json"
 
 
@@ -122,6 +125,8 @@ def _parse_json(body: bytes, on_nan: _Constant) -> Any:
             items = [_parse_json_line(line, on_nan) for line in lines if line.strip()]
             if not any(isinstance(item, str) for item in items):
                 return items
+        if half := _HALF_CHARACTER.search(body):
+            raise UnreadableBody(f"not valid JSON, because {half[0].decode()} is only half of a character") from None
         raise UnreadableBody(f"not JSON ({error})") from None
 
 

@@ -150,7 +150,7 @@ class EndpointReader:
         is_row = False
         if isinstance(response.document, dict):  # it may be a message, an envelope or one row
             self._refuse_expired_login(response)
-            if not state and choices.has_no_rows(response):
+            if not state and (choices.has_no_rows(response) or self._is_row_without_fields(response)):
                 await self._empty_pages.check_first_page(response)
                 return ApiPage(size=len(response.body))
             is_row = choices.accept_keyed_row(response, self.plan.key)
@@ -190,6 +190,11 @@ class EndpointReader:
         page.fills_limit = fills_limit
         page.next_response = second
         return page
+
+    def _is_row_without_fields(self, response: HttpResponse) -> bool:
+        """Check for the answer `{}`, which would become a row of NULL, unless the task asks for a row or fills it."""
+        is_wanted = self._options.add_fields or self._client.context.internal.expects_one_record
+        return self.plan.yields_rows and not (response.document or self._endpoint.records or is_wanted)
 
     def _refuse_expired_login(self, response: HttpResponse) -> None:
         """An object to which the option `records` leads is data, whatever its code is."""

@@ -30,6 +30,7 @@ from node.execution.pipeline.transforms import needs_transforms
 from node.execution.stages.assembly import has_only_small_task_stages
 from node.execution.stages.choices import report_choices
 from node.execution.stages.error_documents import may_replace_by_document
+from node.execution.stages.lone_messages import StoredFields, list_judged_sinks
 from node.spec.shape_keys import derive_shapes
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import needs_source_key
@@ -60,6 +61,8 @@ def _may_be_small_task(plugins: JobPlugins) -> bool:
         return False
     # A lone task reports its progress, and commits while it waits. So it must know that no rows follow its first ones.
     if info.job.batch is None and not (issubclass(source, AnnouncesEnd) and can_share_transforms(info)):
+        return False
+    if list_judged_sinks(info) and replaces_rows(info, 0):  # a replacement is compared more strictly
         return False
     return may_read_before_sink(info) and has_only_small_task_stages(plugins)
 
@@ -97,6 +100,7 @@ class OpenShape:
             names.
         can_write_together: False if each task needs transforms of its own.
         shares_source_context: False if each task must prepare its source by itself, as an outside plugin's.
+        stored_fields: Set if a lone row must share a column with the table.
         publishable_sizes: The numbers of rows, above 0, with which a run has passed `check_finished_run`.
 
     """
@@ -128,6 +132,7 @@ class OpenShape:
         self.shares_source_context = is_built_in(source) and not get_traits(info.spec.source).is_file
         self.chooses_options = issubclass(source, ChoosesOptions)
         self.rejects_error_documents = may_replace_by_document(info)
+        self.stored_fields = StoredFields(plugins) if list_judged_sinks(info) else None
         self.sink_name = str(info.spec.sink[0]["plugin"])
         self.replaces_rows = replaces_rows(info, 0)
         self._reads_clock = any(names.run_fields or names.filters_by_time for names in plugins.binder.transforms)

@@ -239,6 +239,10 @@ class SmallTask:
         counts.skipped = counts.read - counts.written
         self._transformed_at = shape.plugins.process_host.monotonic()
 
+        if shape.stored_fields is not None and counts.read:
+            read, result = next(pair for pair in zip(batches, results, strict=True) if pair[0].records)
+            if not await shape.stored_fields.admits_rows(read, result):
+                return None
         if not await self._may_publish(counts):
             return None
         assert self._options is not None

@@ -23,7 +23,7 @@ from node.execution.stages.cursors import CursorStage, FutureRowsStage, holds_fu
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyless_table
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
-from node.execution.stages.lone_messages import LoneMessageStage, may_store_message
+from node.execution.stages.lone_messages import LoneMessageStage, list_judged_sinks
 from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
@@ -32,11 +32,14 @@ from plugins.catalog.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """The cadence of a replay of dead letters: one commit, and one report that lists every record rejected again."""
-_SMALL_TASK_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
+_SMALL_TASK_STAGES = frozenset(
+    {ErrorDocumentStage, TransformStage, LoneMessageStage, ChoicesStage, QuotaStage, CursorStage}
+)
 """The stages that a job may need and still run as a small task, without a pipeline.
 
-A small task itself rejects error pages, applies transforms and reports the options that its source has chosen. The
-quota and cursor stages do nothing in a small run without a cursor.
+A small task itself rejects error pages, applies transforms, compares a lone row with the table that it joins, and
+reports the options that its source has chosen. The quota and cursor stages do nothing in a small run without a
+cursor.
 """
 
 
@@ -52,7 +55,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         StartZoneStage: reads_from_start(info),
         BatchKeyStage: uses_batch_key(info),
         TransformStage: needs_transforms(plugins),
-        LoneMessageStage: may_store_message(info),
+        LoneMessageStage: bool(list_judged_sinks(info)),
         MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),
         KeylessAppendStage: find_keyless_table(info) is not None,
         ChoicesStage: TRAITS[info.source].is_api,

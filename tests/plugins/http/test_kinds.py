@@ -619,3 +619,15 @@ async def test_what_a_range_leaves_out_is_counted_with_its_reason(api: FakeApi) 
     ]  # fmt: skip
     (batch,) = await api.collect_batches(request=wanted, shard=plan, params={"day": "{since}"})
     assert batch.records == [rows[0], rows[3], rows[4]]
+
+
+async def test_an_empty_object_is_a_row_only_if_the_task_fills_it(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response({}))
+    assert await api.collect_ids() == []
+    assert await api.collect_ids(add_fields={"id": 7}) == [7]
+
+
+async def test_half_a_character_is_named(api: FakeApi) -> None:
+    api.handler = respond_with(lambda: web.json_response([{"id": 1, "name": "cut \ud83d"}]))
+    _, error = await collect_until_error(api)
+    assert r"\ud83d is only half of a character" in str(error)

@@ -363,6 +363,19 @@ async def test_each_task_of_a_template_sends_its_own_values(worker: Worker) -> N
     assert [query for query, _ in worker.seen] == ["q=a b&n=1", "q=c%26d&n=2.5", "q=true&n=", "n=3&q=x&q=y", "n=4"]
 
 
+async def test_a_message_does_not_join_the_rows_of_other_tasks(worker: Worker) -> None:
+    await worker.run_bundle([worker.build_job(list_rows(0))])
+    pages: list[Page] = [[{"notice": "maintenance"}], [{"id": 1, "new": "x"}], [{"a": 1}, {"id": 2}]]
+    reports = await worker.run_bundle([worker.build_job(page) for page in pages])
+    assert [report.state for report in reports] == ["failed", "done", "done"]
+    assert "looks like an error message" in reports[0].error
+    assert worker.select("id, new") == [(None, None), (0, None), (1, "x"), (2, None)]
+
+    [declared] = await worker.run_bundle([worker.build_job(pages[0], expect={"records": 1})])
+    assert declared.state == "done"
+    assert set(worker.requests.values()) == {1}
+
+
 async def test_invalid_options_of_the_sink_show_before_any_request(worker: Worker) -> None:
     sink = [{"plugin": "sql", "url": "sqlite:copy.db", "table": "_collect_items", "mode": "append"}]
     reports = await worker.run_bundle([worker.build_job(list_rows(n), sink=sink) for n in range(3)])
