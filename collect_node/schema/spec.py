@@ -486,7 +486,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
         Literal["continue", "pause"] | None,
         about(
             "In a network partition, `continue` runs on both sides, `pause` only on the majority side. Default: "
-            "`continue`, but an incremental task into a sink that is at least once pauses in a region of three nodes.",
+            "`continue`, but an incremental task that could store rows twice pauses in a region of three nodes.",
             "pause",
         ),
     ] = None

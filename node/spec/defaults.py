@@ -18,7 +18,7 @@ def choose_defaults(spec: TaskSpec, registry: Registry) -> TaskDefaults:
     """Return the defaults of a checked task, for the keys that it does not state."""
     needs_each_run = spec.is_periodic and loads_days(spec, registry)
     continues_cursor = spec.mode == "incremental" and spec.sites is None
-    would_deliver_twice = continues_cursor and any(_is_at_least_once(table, registry) for table in spec.sink)
+    would_deliver_twice = continues_cursor and any(_may_get_rows_twice(spec, table, registry) for table in spec.sink)
     return TaskDefaults(
         overlap="queue" if needs_each_run and spec.overlap is None else None,
         catch_up="all" if needs_each_run and spec.catch_up is None else None,
@@ -26,12 +26,20 @@ def choose_defaults(spec: TaskSpec, registry: Registry) -> TaskDefaults:
     )
 
 
-def _is_at_least_once(table: PluginTable, registry: Registry) -> bool:
-    """Check whether a sink would take the rows of both sides of a partition, because it keeps no checkpoint."""
+def _may_get_rows_twice(spec: TaskSpec, table: PluginTable, registry: Registry) -> bool:
+    """Check whether a sink would take the rows of both sides of a partition.
+
+    A checkpoint protects only within one run. If one side misses a scheduled run, its next one begins at an older
+    cursor, and only a key recognises those rows. The position of a change stream is in its sink.
+    """
     if table["plugin"] == BUFFER_SINK or get_traits(table).is_synthetic:
         return False
     traits = registry.find_sink_traits(table)
-    return traits is not None and traits.effect is Effect.AT_LEAST_ONCE
+    if traits is None:
+        return False
+    source = registry.find_plugin("source", str(spec.source["plugin"]))
+    may_append = not (table.get("key") or table.get("mode") == "upsert" or getattr(source, "captures_changes", False))
+    return traits.effect is Effect.AT_LEAST_ONCE or (spec.is_recurring and may_append)
 
 
 def align_defaults(submitted: TaskSpec, stored: TaskSpec) -> TaskSpec:

@@ -71,10 +71,13 @@ def test_a_label_does_not_make_another_day() -> None:
         (CURSOR | {"sink": APPEND}, False),
         (CURSOR | {"sink": {"plugin": "jsonl", "path": "out"}}, False),
         (CURSOR | {"sink": {"plugin": "discard"}}, False),
+        (CURSOR | {"schedule": "@daily", "sink": APPEND}, True),
+        (CURSOR | {"schedule": "@daily", "sink": {"plugin": "jsonl", "path": "out"}}, True),
+        (CURSOR | {"schedule": "@daily", "sink": TABLE | {"key": ["id"]}}, False),
         ({"source": API, "sink": HOOK}, False),
     ],
 )
-def test_only_a_cursor_into_a_sink_that_is_at_least_once_prefers_the_majority(
+def test_only_a_cursor_into_a_sink_that_could_get_rows_twice_prefers_the_majority(
     task: dict[str, Any], prefers_majority: bool
 ) -> None:
     assert check_task(task).spec.prefers_majority == prefers_majority
