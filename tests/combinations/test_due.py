@@ -57,10 +57,12 @@ def test_days_in_any_order_equal_the_model(
         db.execute("CREATE TEMP TABLE model (id, day, version, email)")
         db.executemany("INSERT INTO items VALUES (?, ?, 0, ?)", [(n, DAYS[n // 4], f"{n}@shop") for n in range(12)])
 
-        for day in (*days, days[0]):
+        for number, day in enumerate((*days, days[0])):
             db.execute("UPDATE items SET version = version + 1")
             db.execute("DELETE FROM items WHERE id = (SELECT min(id) FROM items WHERE day = ?)", [day])
             arguments = ["source.db", address, "--table=items", "--where=day = {due:%F}", f"--due={day}"]
+            if write == "append" and number == len(days):  # an append of a loaded day asks first
+                arguments.append("--yes")
             done = subprocess.run(
                 [*COMMAND, *arguments, *write_options, *transform_options, "--output=json"],
                 cwd=tmp_path, env=os.environ | {"XDG_STATE_HOME": str(tmp_path / "state"), MASK_SECRET: MASK_KEY},
