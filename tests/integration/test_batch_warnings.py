@@ -1,4 +1,4 @@
-"""A tenant's batch reads an API into PostgreSQL, and is told of rejected rows, unread pages and overlapping tasks."""
+"""A tenant's batch reads an API into PostgreSQL, and is told of rejected rows, doubtful texts and overlapping tasks."""
 
 import json
 from pathlib import Path
@@ -7,7 +7,7 @@ import pytest
 
 from tests.integration.batches import archive_everything, encode_lines, finish
 from tests.support.command_line import Capture
-from tests.support.paged_api_tenant import LIMITED, PAGES, TOKEN, make_task, open_tenant
+from tests.support.paged_api_tenant import MISLABELLED, PAGES, TOKEN, make_task, open_tenant
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 
@@ -19,14 +19,14 @@ async def test_rejected_rows_and_warnings_are_counted_by_cause(
         for part in range(4):  # each submit has a slot of its own
             await tenant.run_batch("one", [{"url": f"bad/{part}{n}"} for n in range(5)])
         missing = 20 * 4 - len(tenant.database.read_table("items"))
-        _, status = await tenant.run_batch("one", [{"url": f"{LIMITED}&shop={n}"} for n in range(30)])
+        _, status = await tenant.run_batch("one", [{"url": f"{MISLABELLED}?shop={n}"} for n in range(30)])
 
         assert status.tasks == {"partial": 20, "succeeded": 30}
         assert [(each.rows, each.tasks) for each in status.rejections] == [(40, 20), (20, 20)]
         assert sum(each.rows for each in status.rejections) == missing
         (warning,) = status.warnings
         assert warning.tasks == 30
-        assert "the API has more than" in warning.summary
+        assert "as it declares" in warning.summary
 
         for options, code in (([], 0), (["--wait"], 3)):
             shown = await tenant.run_command(capsys, "task", "batch", "one", *options, code=code)
@@ -40,7 +40,7 @@ async def test_causes_outlast_the_archive_and_follow_the_dead_letters(
 ) -> None:
     async with open_tenant(tmp_path, postgresql) as tenant:
         client = tenant.client
-        await tenant.run_batch("one", [{"url": LIMITED}])
+        await tenant.run_batch("one", [{"url": MISLABELLED}])
         _, status = await tenant.run_batch("one", [{"url": "bad/1?unlabelled=1"}])
         assert len(status.warnings) == 2
         archive_everything(tenant.apps[0])

@@ -9,7 +9,7 @@ from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.support.expired_tokens import COMMAND, expire_token, open_api
 from tests.support.live_batches import open_shop
 from tests.support.page_tasks import RARE_SCHEDULE
-from tests.support.paged_api_tenant import LIMITED, open_tenant
+from tests.support.paged_api_tenant import MISLABELLED, open_tenant
 
 
 @NEEDS_BROWSER
@@ -88,12 +88,12 @@ async def test_a_task_without_a_name_is_shown_by_what_it_fetches(tmp_path: Path)
 @NEEDS_BROWSER
 async def test_a_batch_shows_rejected_rows_and_warnings(tmp_path: Path, postgresql: str) -> None:
     async with open_tenant(tmp_path, postgresql) as tenant, launch_chromium() as browser, new_tab(browser) as tab:
-        await tenant.run_batch("items", [{"url": "bad/1"}, {"url": LIMITED}])
+        await tenant.run_batch("items", [{"url": "bad/1"}, {"url": MISLABELLED}])
         await tab.sign_in(tenant.apps[0].url, tenant.client)
         await tab.wait_for_text("2 rows rejected (and 2 other causes)")
 
         await tab.click("items")
-        for text in ("Rejected rows and warnings by cause", "1 row rejected", "1 warning", "the API has more than"):
+        for text in ("Rejected rows and warnings by cause", "1 row rejected", "1 warning", "as it declares"):
             await tab.wait_for_text(text)
         await tab.check_accessibility()
         await tab.check_phone_width()

@@ -23,8 +23,9 @@ from tests.support.node_apps import start_mesh
 
 TOKEN = "canary-token"
 PAGES = 4
-LIMITED = "limited?limit=10"
-"""It gets the rows that it asks for, and a warning that the API has more."""
+RUSSIAN = "Съешь же ещё этих мягких французских булок, да выпей чаю"
+MISLABELLED = "mislabelled"
+"""It gets one row, and a warning that the text does not look like its declared encoding."""
 
 
 async def answer_request(request: web.BaseRequest) -> web.Response:
@@ -32,12 +33,12 @@ async def answer_request(request: web.BaseRequest) -> web.Response:
         good = {"id": 1, "price": "1", "email": "canary@example.org"}
         rows = [good, {**good, "id": -1}, {**good, "id": -2}, {**good, "price": TOKEN}]
         if "unlabelled" in request.query:  # the run warns that it has guessed the encoding
-            rows[0] = good | {"email": "Съешь же ещё этих мягких французских булок, да выпей чаю"}
+            rows[0] = good | {"email": RUSSIAN}
         body = json.dumps({"items": rows}, ensure_ascii=False).encode("windows-1251")
         return web.Response(body=body, content_type="application/json")
-    if request.path == "/limited":
-        start = int(request.query.get("offset", 0))
-        return web.json_response([{"id": n + 1} for n in range(PAGES * 10)][start:][: int(request.query["limit"])])
+    if request.path == f"/{MISLABELLED}":
+        body = json.dumps([{"id": 1, "email": RUSSIAN}], ensure_ascii=False).encode("windows-1251")
+        return web.Response(body=body, content_type="application/json", charset="iso-8859-1")
 
     page = int(request.query.get("page", 1))
     rows = [{"id": page * 10 + n} for n in range(10) if page <= PAGES]

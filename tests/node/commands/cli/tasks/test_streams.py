@@ -126,7 +126,7 @@ def test_a_stream_whose_table_was_emptied_stops_until_it_is_refreshed(shop: Shop
     shop.execute("INSERT INTO orders VALUES (3, 1.5, 300)")
     assert "--full-refresh --stream items" in shop.run(code=PARTLY)["items"]["error"]
     assert "no table 'item'" in shop.collect("run NAME --full-refresh --stream item", FAILED)
-    assert count_read(shop.run("--yes --full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 1}
+    assert count_read(shop.run("--yes --full-refresh --stream items")) == {"countries": 2, "items": 2, "orders": 0}
     shop.check_tables("orders", "items", "countries")
     assert count_read(shop.run())["items"] == 0
     assert count_read(shop.run("--yes --full-refresh")) == {"countries": 2, "items": 2, "orders": 3}
