@@ -6,7 +6,7 @@ know them, and a stored task keeps its behaviour until it is applied again.
 
 import msgspec
 
-from collect_node.plugin import Effect
+from collect_node.plugin import Effect, Source
 from collect_node.schema.spec import PLAIN_DEFAULTS, PluginTable, TaskDefaults, TaskSpec
 from node.spec.days import loads_days
 from plugins.catalog.capabilities import BUFFER_SINK
@@ -38,7 +38,8 @@ def _may_get_rows_twice(spec: TaskSpec, table: PluginTable, registry: Registry) 
     if traits is None:
         return False
     source = registry.find_plugin("source", str(spec.source["plugin"]))
-    may_append = not (table.get("key") or table.get("mode") == "upsert" or getattr(source, "captures_changes", False))
+    captures_changes = source is not None and issubclass(source, Source) and source.captures_changes
+    may_append = not (table.get("key") or table.get("mode") == "upsert" or captures_changes)
     return traits.effect is Effect.AT_LEAST_ONCE or (spec.is_recurring and may_append)
 
 
