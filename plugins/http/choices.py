@@ -29,7 +29,7 @@ from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
 from plugins.http.lists import choose_records, find_columns, find_keyed_row, is_empty_envelope
 from plugins.http.options import Endpoint
-from plugins.http.paging import Paginator
+from plugins.http.paging import READ_ONE_PAGE, Paginator
 from plugins.http.plans import EndpointPlan
 from plugins.http.probing import FetchSample, Findings, Prober, Sample
 from plugins.http.records import PageContent, is_single_record
@@ -266,7 +266,7 @@ class Choices:
         cause = "are all that the request asks for" if self._is_limit_stated else "may be a limit of the API"
         self._caveat = (
             f"pages: found only one, but its {content.count:,} rows {cause} "
-            f'(if it has more, {remedy}, otherwise set next = "")'
+            f"(if it has more, {remedy}, otherwise {READ_ONE_PAGE})"
         )
 
     async def _report_failed_search(self, first: Sample, prober: Prober) -> None:
@@ -331,7 +331,7 @@ class Choices:
             self._report(
                 MISSING_PAGES.attach(
                     f"{response.request}: the API has more than the {content.count:,} rows that the request asks for",
-                    f'to read all, set {self.advice}. If these are enough, set next = ""',
+                    f"to read all, set {self.advice}. If these are enough, {READ_ONE_PAGE}",
                 )
             )
         return None

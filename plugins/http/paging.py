@@ -47,6 +47,7 @@ from yarl import URL
 from collect_node._data.exact_json import to_text
 from collect_node._plugin.notices import Notice, NoticeText, as_note
 from collect_node._plugin.outcomes import ERROR_PAGE, INCOMPLETE_ANSWER, MISSING_PAGES, NESTED_PAGES
+from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent
 from collect_node.plurals import format_count
 from plugins.http.conventions import USUAL_PAGE_SIZES, skips_first_page
@@ -75,6 +76,7 @@ MAX_REPEATED_PAGES = 20
 CHECKSUM_RECORDS = 20
 """Records at both ends of a page that are compared with the page before. All of them would cost too much."""
 
+READ_ONE_PAGE = SetOption("source.next", "", 'set next = ""')
 ASK_FOR_LESS = "ask for less at once, for example with a filter, or by time with window and start"
 ID_FIELDS = ("id", "_id", "Id", "ID", "uuid")
 _IDENTIFIER_SUFFIXES = ("id", "key", "name", "number", "code")
@@ -611,7 +613,7 @@ class Paginator:
         else:
             problem, remedy = _explain_unstated_paging(hint, page.response)
         if first:
-            remedy += '. If the first page is enough, set next = ""'
+            remedy += f". If the first page is enough, {READ_ONE_PAGE}"
         page.report_loss(f"the response says that there is more ({hint}), but {problem}", remedy)
 
     def _list_first_page_counts(self, page: _Page) -> list[Hint | None]:
@@ -666,7 +668,7 @@ def _check_truncation(page: _Page) -> None:
     if flag := page.envelope.find_flag(Kind.TRUNCATED):
         page.report_loss(
             f"the API has truncated its answer ({flag.path} = true)",
-            f'set next, place {{page}} or {{offset}}, or {ASK_FOR_LESS}. If this part is enough, set next = ""',
+            f"set next, place {{page}} or {{offset}}, or {ASK_FOR_LESS}. If this part is enough, {READ_ONE_PAGE}",
         )
 
 

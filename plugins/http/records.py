@@ -136,10 +136,8 @@ def _list_items(response: HttpResponse, path: Selector, selected: Any, *, first:
             _check_path_exists(response, path)
         return []
     if not isinstance(selected, dict):
-        raise Permanent(
-            f"{response.request}: records = {path.path!r} leads to {str(selected)[:80]!r}, not to rows",
-            code="records",
-        )
+        place = f"records = {path.path!r} leads" if path.path else "the response amounts"
+        raise Permanent(f"{response.request}: {place} to {str(selected)[:80]!r}, not to rows", code="records")
     if _is_columnar(selected):
         return [dict(zip(selected, row, strict=True)) for row in zip(*selected.values(), strict=True)]
     if not path.path and not is_single_record(selected):

@@ -93,7 +93,9 @@ class TimeFilter:
         self._context = context
         self._zone = zone
         self._has_local_formats = bool(local_formats)
-        self._sends_end_date = False in [has_hour(form) for name, form in local_formats if name == "until"]
+        self._sends_end_date = self._has_local_formats and any(
+            name == "until" and not has_hour(form) for name, form in local_formats
+        )
         self.has_local_times = False
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None

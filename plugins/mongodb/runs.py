@@ -232,7 +232,8 @@ class SeenKeys:
         elif kept > 0 and may_have_own:
             problem = (
                 f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run did "
-                "not copy, because documents from elsewhere cannot be told from those that the source has deleted"
+                "not copy, because documents from elsewhere cannot be told from those that the source has deleted. "
+                "Only a refresh reports them"
             )
             remedy = ("delete the latter, or if nothing else writes there, empty the collection and ", context.refresh)
             context.report(STALE_ROWS.attach(problem, remedy))

@@ -156,7 +156,7 @@ class JobRun:
         if self.control.stop_reason is not StopReason.TIMEOUT:
             return StoppedReport(**self.job.report_header)
         limit = self.plugins.info.spec.limits.timeout
-        message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
+        message = f"took longer than limits.timeout ({limit:g} s); another attempt would continue from the last commit"
         # This limit may be shorter than the timeout of a connection whose packets are dropped.
         has_read = self.shard is not None and self.shard.has_read_records
         side, plugin = find_blamed_plugin(self._get_step())

@@ -395,7 +395,8 @@ class CsvReader(BlockReader):
         layout = self._detect_layout()
         if layout.title_lines:
             problem = f"{self._input_file.label}: the table seems to begin in line {layout.title_lines + 1}"
-            remedy = f"to begin there, {self._suggest_options()}. If line {self._line} is the header, set header = true"
+            keep_header = SetOption("source.header", True, "set header = true")
+            remedy = f"to begin there, {self._suggest_options()}. If line {self._line} is the header, {keep_header}"
             doubt = UNCLEAR_LAYOUT.attach(problem, remedy)
             # Rows that are too wide become dead letters, so such a run does not pass for complete.
             self.warnings = [as_warning(doubt) if layout.is_too_narrow else doubt]
