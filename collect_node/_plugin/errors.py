@@ -263,3 +263,14 @@ class WriterFenced(PositionMoved):
 
 class LogAhead(Permanent):
     """The source has discarded changes that this task once confirmed, but that its sink does not have."""
+
+
+FULL_SERVER_DELAY = 2.0
+FULL_SERVER_SECONDS = 300.0
+"""How often and for how long a task tries again if its server has no free connection."""
+
+
+def build_full_server_error(message: str) -> Retryable:
+    """Return the error for "too many connections". It is only a wait, and uses up no attempt."""
+    remedy = "raise the server's limit of connections, or run fewer shards at once"
+    return Retryable(message, code="busy", after=FULL_SERVER_DELAY, give_up_after=FULL_SERVER_SECONDS, remedy=remedy)

@@ -22,7 +22,7 @@ from collect_node._data import ordering
 from collect_node._data.exact_json import JsonText, from_json, to_json
 from collect_node._data.types import INTEGER_RANGES, Field, Type
 from collect_node._data.values import shorten_float32
-from collect_node._plugin.errors import NOT_ADMITTED
+from collect_node._plugin.errors import NOT_ADMITTED, build_full_server_error
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.time_zones import UTC, repeats_hours
 from collect_node.grouping import group_by
@@ -217,8 +217,7 @@ _READ_ONLY_ERRORS = (1792, 1836, 1874)
 _PREVENTED_BY_OPTION = 1290
 _ERRORS: dict[int, tuple[type[CollectError], str, Remedy]] = {
     **dict.fromkeys((1021, 1114), (Retryable, "disk-full", "free some space on the disk of the server")),
-    1040: (Retryable, "busy", "raise max_connections on the server, or limit the shards that run at once"),
-    **dict.fromkeys((1041, 1135, 1203, 1226), (Retryable, "busy", "")),  # no memory or thread, or a limit of the user
+    **dict.fromkeys((1041, 1135, 1226), (Retryable, "busy", "")),  # no memory or thread, or a limit of the user
     **dict.fromkeys((1047, 1129), (Retryable, "unreachable", "")),  # Galera is not ready, or this host is blocked
     1044: (Permanent, "permission", f"{_PRIVILEGE_REMEDY}; a source needs `GRANT SELECT ON database.* TO user`"),
     1045: (Permanent, "credentials", CREDENTIALS_REMEDY),
@@ -676,6 +675,9 @@ class Mysql(ServerDatabase):
                 code="refused",
             )
 
+        # 1226 also reports the other limits of a user, which last for an hour.
+        if number in (1040, 1203) or (number == 1226 and "max_user_connections" in str(error)):
+            return build_full_server_error(f"{self.label}: {error.args[-1]}")
         if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
             return self._handle_read_only(str(error.args[-1]))
 

@@ -22,21 +22,20 @@ from plugins.sql.database import Database, build_lock_wait_error
 
 MAX_CONNECTIONS = 8
 """Connections that the sinks of one worker use at once for one database. Also the most that a pool keeps idle."""
-IDLE_TIMEOUT = 20.0
-"""Seconds after which an unused connection is closed, even though a sink is still open.
+MAX_LIFETIME = 10.0
+"""Seconds from its opening after which a connection is closed, as soon as it is not in use.
 
-It must stay well below `STALL_TIMEOUT`, after which MySQL closes the connection of a sink.
+Other nodes may be waiting for the few connections that a server allows. A changed DNS record or a revoked user also
+takes effect then. It must stay well below `STALL_TIMEOUT`, after which MySQL closes the connection of a sink.
 """
 LINGER = 0.75
 """Seconds for which the connections stay after the last task. Servers allow few, and opening one takes milliseconds.
 
-If tasks keep arriving at longer intervals, as those of an application do, one connection of the sinks stays until
-`IDLE_TIMEOUT`. Otherwise each task would pay the round trips of a login.
+If tasks keep arriving at longer intervals, as those of an application do, one connection of the sinks stays for its
+`MAX_LIFETIME`. Otherwise each task would pay the round trips of a login.
 """
 SCOPE_LINGER = 0.05
 """Both limits for the source of a scope. Hundreds may follow each other, each with a database on one server."""
-MAX_LIFETIME = 300.0
-"""Seconds after which a connection is not used again, so that a changed DNS record or a revoked user takes effect."""
 MAX_WAIT = 120.0
 """Seconds that a sink waits for a connection before its shard is scheduled again."""
 
@@ -76,7 +75,7 @@ class ConnectionPool(Pool):
         if self._linger is not None:
             self._linger.cancel()
         if self._unused_since is not None:
-            self._is_used_regularly = time.monotonic() - self._unused_since < IDLE_TIMEOUT
+            self._is_used_regularly = time.monotonic() - self._unused_since < MAX_LIFETIME
             self._unused_since = None
 
     def remove_user(self) -> None:
@@ -110,9 +109,10 @@ class ConnectionPool(Pool):
 
     def release(self, connection: PooledConnection) -> None:
         self._free_place()
-        if connection.db.is_reusable and len(self._idle) < MAX_CONNECTIONS:
+        seconds_left = connection.expires - time.monotonic()
+        if connection.db.is_reusable and seconds_left > 0 and len(self._idle) < MAX_CONNECTIONS:
             loop = asyncio.get_running_loop()
-            timeout = self._linger_seconds or IDLE_TIMEOUT
+            timeout = min(seconds_left, self._linger_seconds or seconds_left)
             self._idle[connection] = loop.call_later(timeout, self._discard_connection, connection)
         else:
             self._discard_connection(connection)

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import uuid
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from yarl import URL
 
 from collect_node.plugin import (
     Batch,
@@ -113,7 +115,7 @@ async def test_one_connection_of_the_sinks_waits_for_tasks_that_keep_arriving(
     base: ScratchDatabase, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "LINGER", 0.01)
-    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 600)
+    monkeypatch.setattr(pool, "MAX_LIFETIME", 600)
     context = build_context(base, shared, table="t")
     await use_session(context, target="t")
     await wait_until_closed(base)  # a single task leaves no connection
@@ -123,9 +125,35 @@ async def test_one_connection_of_the_sinks_waits_for_tasks_that_keep_arriving(
         while len(list_sessions(base) & set(sessions)) > 1:
             await asyncio.sleep(0.05)
     await asyncio.sleep(0.05)
-    monkeypatch.setattr(pool, "IDLE_TIMEOUT", 0.2)
     assert await use_session(context, target="t") in sessions
+
+
+async def test_a_connection_that_is_used_again_and_again_is_closed_after_its_lifetime(
+    base: ScratchDatabase, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "LINGER", 600)
+    monkeypatch.setattr(pool, "MAX_LIFETIME", 0.3)
+    context = build_context(base, shared, table="t")
+    first = await use_session(context, target="t")
+    async with asyncio.timeout(60):
+        while await use_session(context, target="t") == first:
+            await asyncio.sleep(0.02)
     await wait_until_closed(base)
+
+
+async def test_too_many_connections_use_up_no_attempt(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
+    user = f"few_{uuid.uuid4().hex[:8]}"
+    if base.url.startswith("postgresql"):
+        base.run(f"CREATE ROLE {user} LOGIN PASSWORD 'secret' CONNECTION LIMIT 1")
+    else:
+        base.run(f"CREATE USER {user}@localhost IDENTIFIED BY 'secret' WITH MAX_USER_CONNECTIONS 1")
+        base.run(f"GRANT SELECT ON *.* TO {user}@localhost")
+    limited = ScratchDatabase(str(URL(base.url).with_user(user).with_password("secret")))
+    context = build_context(limited, shared, table="t")
+    async with await connect_database(context):
+        with pytest.raises(Retryable, match="raise the server's limit of connections") as refused:
+            await connect_database(context)
+    assert refused.value.give_up_after == 300
 
 
 @pytest.mark.parametrize("target", ["", "t"])
@@ -172,7 +200,7 @@ async def test_mysql_limits_the_stalls_of_each_transaction_on_a_shared_connectio
     mariadb: str, shared: dict[Any, Any]
 ) -> None:
     """A sink keeps the limit between transactions. A source must not, because it may pause for any time."""
-    assert pool.IDLE_TIMEOUT < STALL_TIMEOUT
+    assert pool.MAX_LIFETIME < STALL_TIMEOUT
     context = build_context(ScratchDatabase(mariadb), shared, table="t")
     for target in ("t", "t", ""):
         async with await connect_database(context, target=target) as db:
