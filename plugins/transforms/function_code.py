@@ -19,6 +19,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from collect_node._functions import name_module
 from collect_node._plugin.functions import LIBRARY_FOLDERS, InvalidFunction, MissingCode, describe_exception
 from collect_node._plugin.remedies import Phrase
 from collect_node.platform.installation import INTERNAL_PACKAGES, INTERNAL_ROOT
@@ -151,9 +152,9 @@ class FunctionCode:
         try:
             if not self._is_file:
                 return importlib.import_module(self._module)
-            module = ModuleType(f"_collect_function_{self.digest}_{len(_modules)}")
+            module = ModuleType(name_module(self._file, len(_modules)))
             module.__file__ = str(self._file)
-            sys.modules[module.__name__] = module  # dataclasses look their module up
+            sys.modules[module.__name__] = module  # dataclasses and process pools look it up
             _DigestedFileLoader(*self._sources[""]).exec_module(module)
         except (Exception, SystemExit) as error:  # noqa: BLE001 -- the user's code may raise anything
             raise build_import_error(error, self._module) from None
