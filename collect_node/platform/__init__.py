@@ -4,6 +4,7 @@
     folders     an open folder, and the calls that are relative to it
     paths       paths with `/` on every system, and the names that a system cannot store
     processes   start, stop and limit processes
+    process_groups  tie the programs that a process starts to its own life
     installation  locates the internal packages
     loops       the event loop, and the signals that stop a program
     sockets     TCP options, and sockets for the processes of one user

@@ -402,8 +402,8 @@ class Core:
                 self.executor.accept_jobs(sender, list(map(unpack_job, jobs)), self.now)
             case messages.LeaseBundle(bundle):
                 self.executor.accept_jobs(sender, unpack_bundle(bundle), self.now)
-            case messages.RevokeJobs(keys, token, drain):
-                self.executor.revoke_jobs(keys, token, drain=drain)
+            case messages.RevokeJobs(keys, token, drain, finish):
+                self.executor.revoke_jobs(keys, token, drain=drain, finish=finish)
             case messages.Rates(rates, token):
                 self.executor.update_rates(rates, token)
             case messages.Reports(reports, credit):

@@ -12,7 +12,7 @@ from node.base.logs import get_logger
 from node.base.problems import MessageTooLarge
 from node.core.machine import Core
 from node.core.protocol import messages
-from node.core.protocol.effects import Effect, Notice, RunJobs, SavePromises, SetRate, StopJob
+from node.core.protocol.effects import Effect, FinishJob, Notice, RunJobs, SavePromises, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
 from node.core.protocol.messages import BadMessage, ReplicaMessage, UnknownKind
 from node.runtime.calls import Rpc
@@ -46,6 +46,7 @@ class JobRunner(Protocol):
 
     def submit_jobs(self, jobs: Iterable[Job]) -> None: ...
     def stop_job(self, key: JobKey, *, drain: bool) -> None: ...
+    def finish_job(self, key: JobKey) -> None: ...
     def set_job_rate(self, key: JobKey, rate: float) -> None: ...
 
 
@@ -221,7 +222,7 @@ class CoreDriver:
         for effect in self.core.flush():
             self._execute_effect(effect)
 
-    def _execute_effect(self, effect: Effect) -> None:
+    def _execute_effect(self, effect: Effect) -> None:  # noqa: C901 -- one case for each effect
         match effect:
             case Send(to, message):
                 self.send(to, message)
@@ -231,6 +232,8 @@ class CoreDriver:
                 self._runner.submit_jobs(jobs)
             case StopJob(key, drain):
                 self._runner.stop_job(key, drain=drain)
+            case FinishJob(key):
+                self._runner.finish_job(key)
             case SetRate(key, rate):
                 self._runner.set_job_rate(key, rate)
             case WriteSettled(write_id, level):

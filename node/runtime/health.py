@@ -441,7 +441,8 @@ class NodeHealth:
         """Return what gossip reports about this node."""
         node = self._config.node
         reason = self._fitness.reason if self.synced else "compares its state with its peers"
-        if self._core.copies.stopping:
+        # While its jobs finish, the node must stay ready, or others would take its slots and run these tasks again.
+        if self._core.copies.stopping and not self._core.executor.is_finishing:
             reason = "it is stopping"
         takes_slots = "store" in node.roles and not self._core.copies.draining
 

@@ -20,6 +20,7 @@ from node.base.clock import read_boottime
 from node.base.logs import get_logger
 from node.config.setting import Setting
 from node.core.outage_view import describe_outage
+from node.core.scheduling.failure_streaks import Streak
 from node.core.scheduling.outages import DEFAULT_MAX_WAIT, Outage
 from node.core.scheduling.server_keys import ServerKey, list_credentials
 from node.service import Metric, Service, ServiceHost
@@ -61,6 +62,7 @@ class OutageService(Service):
         self._credentials: dict[Outage, int] = {}
         """A hash of the values of each outage's connections and secrets, at the last check."""
         self._asked_at_probe: dict[Outage, int] = {}
+        self._asked_logins: set[Streak] = set()
         self._logged: dict[Outage, int] = {}
         """The outages whose beginning is in the log, each with the time of its last success before that."""
         self._saved: dict[ServerKey, int] = {}
@@ -130,12 +132,20 @@ class OutageService(Service):
         unproven = (outage for key, outage in self._outages.closed.items() if not self._history.get_worked_ms(key))
         self._asked_at_probe = {outage: outage.breaker.failed_probes for outage in unproven}
         keys = [outage.key for outage, probes in self._asked_at_probe.items() if before.get(outage) != probes]
+        keys += self._take_refused_logins()
         if not keys:
             return
 
         for successes in (await self.host.ask_live_nodes(FindSuccesses(keys))).values():
             for key, at_ms in successes or ():
                 self._history.learn_success(key, at_ms)
+
+    def _take_refused_logins(self) -> list[ServerKey]:
+        """Return the logins that were newly refused and have never worked here. Their tasks wait briefly for peers."""
+        before = self._asked_logins
+        refused = {key: streak for key, streak in self._history.streaks.items() if key.login}
+        self._asked_logins = set(refused.values())
+        return [key for key, streak in refused.items() if streak not in before and not self._history.get_worked_ms(key)]
 
     @handles
     async def _find_successes(self, call: FindSuccesses) -> _Successes:

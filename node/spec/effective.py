@@ -214,6 +214,11 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
         return self.spec.source.get("idle_timeout") == "never"
 
     @property
+    def is_one_off(self) -> bool:
+        """Whether the task has a single run, which ends by itself."""
+        return not (self.spec.is_recurring or self.is_continuous)
+
+    @property
     def uses_due(self) -> bool:
         """Whether a run fills its due time into the spec."""
         return contains_placeholder(self.raw, DUE_MARK) and uses_due(self.spec)

@@ -28,7 +28,14 @@ from node.base.clock import read_boottime
 from node.base.data_directory import DataDirectory
 from node.base.logs import get_logger
 from node.config.config import Config
-from node.core.departure import HANDOVER_TIMEOUT, find_pending_handover
+from node.core.departure import (
+    FINISH_TIMEOUT,
+    HANDOVER_TIMEOUT,
+    REPORT_TIMEOUT,
+    begin_finishing,
+    find_pending_handover,
+    has_running_jobs,
+)
 from node.core.protocol.effects import Notice
 from node.execution.host.roots import build_roots
 from node.features.sites.uplink.startup import build_policy, is_site
@@ -415,31 +422,37 @@ class NodeApp(LocalNode):
     async def stop(self, *, leave: bool = True, resign: bool = False) -> None:
         """Stop the node. `leave`: first let jobs commit, hand the slots to others, and tell the members, once.
 
-        `resign`: also hand over the data and the vote, because the node may never return.
+        `resign`: also let open requests end, and hand over the data and the vote, because the node may never return.
         """
         if self._clone_guard and self._clone_guard.has_result:
             leave = False  # the id and its vote stay in use
         leave = leave and not self._stopping
         self._stopping = True
         if leave:
-            self.core.executor.set_paused(paused=True)
-            steward = self.core.steward
-            steward.hand_over_all_slots(grace=LEAVE_TIMEOUT / 2)
-            self.driver.flush()
-            deadline = read_boottime() + LEAVE_TIMEOUT / 2
-            while (self.core.executor.running_count or steward.handovers.is_waiting) and read_boottime() < deadline:
-                await asyncio.sleep(0.02)
+            began = read_boottime()
+            resign = resign and self._gate.alive and self.membership.alive
             if resign:
-                await self._hand_over_data_and_vote()
+                await self._finish_jobs(began + FINISH_TIMEOUT)
+            self.core.executor.set_paused(paused=True)
+            self.core.steward.hand_over_all_slots(grace=LEAVE_TIMEOUT / 2)
+            self.driver.flush()
+            await _wait_while(lambda: has_running_jobs(self.core), read_boottime() + LEAVE_TIMEOUT / 2)
+            if resign:
+                await self._hand_over_data_and_vote(began + HANDOVER_TIMEOUT)
             await self.membership.leave_mesh(LEAVE_TIMEOUT / 2)
         await self._exit_stack.aclose()
 
-    async def _hand_over_data_and_vote(self) -> None:
-        if not (self._gate.alive and self.membership.alive):
-            return
-        self.core.copies.stopping = True
+    async def _finish_jobs(self, deadline: float) -> None:
+        core = self.core
+        begin_finishing(core)
+        self.driver.flush()
+        self.health.broadcast_node_info()
         self.membership.set_meta(self.health.build_gossip_meta())
-        deadline = read_boottime() + HANDOVER_TIMEOUT
+        await _wait_while(lambda: has_running_jobs(core), deadline)
+        await _wait_while(lambda: core.executor.active_count > 0, min(deadline, read_boottime() + REPORT_TIMEOUT))
+
+    async def _hand_over_data_and_vote(self, deadline: float) -> None:
+        self.membership.set_meta(self.health.build_gossip_meta())
         while (pending := find_pending_handover(self.core)) and read_boottime() < deadline:
             await asyncio.sleep(CHECK_INTERVAL)
         if pending:
@@ -449,3 +462,8 @@ class NodeApp(LocalNode):
                 slots_without_copies=pending.slots,
                 still_votes=pending.vote,
             )
+
+
+async def _wait_while(is_busy: Callable[[], bool], deadline: float) -> None:
+    while is_busy() and read_boottime() < deadline:
+        await asyncio.sleep(0.02)

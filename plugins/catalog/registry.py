@@ -8,6 +8,7 @@ If two packages use one name, collect-node's own plugin wins, else the package t
 reports the other as broken.
 """
 
+import asyncio
 import functools
 import importlib.metadata
 import pkgutil
@@ -319,6 +320,8 @@ def format_plugin_error(error: BaseException) -> str:
     match error:
         case AttributeError(obj=Plugin(), name="context" | "options"):
             return f"{text}; begin initialize with `await super().initialize(context)`"
+        case asyncio.CancelledError():
+            return f"{text}: a call of the plugin was cancelled, although the task was not stopped"
         case ImportError(name=str(name)) | AttributeError(obj=ModuleType(__name__=name)):
             if (package := name.partition(".")[0]) in INTERNAL_PACKAGES:
                 return f"{text}; {package!r} is a package of the node, so rename your own module of that name"

@@ -18,6 +18,7 @@ from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_res
 from plugins.http.request import HttpRequest
 from plugins.http.session import RateLimited, RequestTurn, require_session
 from plugins.http.sign_in import Auth, Credentials, LoginRefusal, get_auth_session
+from plugins.shared.open_calls import UNTRACKED_CALLS, open_calls
 from plugins.shared.options.masking import mask_text
 
 if TYPE_CHECKING:
@@ -34,8 +35,11 @@ StoreBody = Callable[["aiohttp.ClientResponse", AsyncIterator[bytes]], Awaitable
 
 
 class HttpClient:
-    def __init__(self, context: PluginContext, auth: Auth | None) -> None:
+    """With `reads_rows`, a planned stop lets the open requests end, and no further one begins; see `open_calls`."""
+
+    def __init__(self, context: PluginContext, auth: Auth | None, *, reads_rows: bool = False) -> None:
         self.context = context
+        self._reads_rows = reads_rows
         self._auth = auth
         self._echoes = EchoFilter(context)
         self._session = None if auth is None else get_auth_session(auth, context)
@@ -143,11 +147,12 @@ class HttpClient:
     ) -> HttpResponse:
         session = require_session(self.context)
         request = limit_response_size(request, self.context)
+        calls = open_calls.get() if self._reads_rows else UNTRACKED_CALLS
         response = None
         if room := body_room.get():
             room.begin_request()
         try:
-            async with RequestTurn(self.context) as turn:
+            async with RequestTurn(self.context) as turn, calls:
                 response = await fetch_response(session, request, self.context.internal.secrets, read=read)
                 if self.context.permit is not None:
                     turn.report_status(response.status)

@@ -29,6 +29,7 @@ from plugins.shared.network.net import (
     resolve_host,
 )
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
+from plugins.shared.open_calls import open_calls
 
 CONNECT_TIMEOUT = 10.0
 """Seconds to connect."""
@@ -81,8 +82,13 @@ class RoutedConnector(aiohttp.TCPConnector):
         return self._route_context
 
     async def _wait_for_available_connection(self, *given: Any, **named: Any) -> None:
-        with pause_timeout():  # the server has not been asked yet
+        # The server has not been asked yet. So the wait does not count as its time, and a planned stop may end it.
+        callers = open_calls.get().callers
+        waiting = callers & {asyncio.current_task()}
+        callers -= waiting
+        with pause_timeout():
             await super()._wait_for_available_connection(*given, **named)
+        callers |= waiting
 
     async def _create_direct_connection(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
         if self._route.tunnel is None or not self.is_routed(req.url):

@@ -124,7 +124,7 @@ class HttpSource(
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         options = self.options
-        self._client = client = HttpClient(context, options.auth)
+        self._client = client = HttpClient(context, options.auth, reads_rows=True)
         self._plan = plan = ensure_plan(options, context.internal)
         levels = [
             EndpointReader(endpoint, level, options, client)

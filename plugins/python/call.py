@@ -12,15 +12,10 @@ from typing import Any
 from collect_node.plugin import Permanent
 from plugins.python.segments import RowSegments
 from plugins.transforms.function_output import Capture, FunctionOutput, enter_capture
-from plugins.transforms.function_threads import watch_call
+from plugins.transforms.function_threads import CLOSE_SECONDS, abandon_call, has_cut_call
 
-CLOSE_SECONDS = 2.0
-"""How long a job waits for the `finally` blocks of a function that it has stopped."""
-MAX_HUNG_THREADS = 100
-"""Nothing can stop a thread. With more, the node replaces the worker, which interrupts its other jobs."""
 MAX_IDLE_THREADS = 64
 """The idle threads that a process keeps. Starting one can cost a small task more than its function does."""
-_hung_threads: set[Future[int]] = set()
 _idle_threads: list[tuple[Any, ThreadPoolExecutor]] = []
 """Each with the function that it has run. It serves no other, which would see what this one has left in the thread."""
 
@@ -54,15 +49,6 @@ def _keep_thread(function: Any, thread: ThreadPoolExecutor) -> None:
         _idle_threads.pop()[1].shutdown(wait=False)
 
 
-def _abandon_thread(thread: ThreadPoolExecutor) -> None:
-    end = thread.submit(int)  # it ends when the thread is free again
-    _hung_threads.add(end)
-    end.add_done_callback(_hung_threads.discard)
-    if len(_hung_threads) > MAX_HUNG_THREADS:
-        watch_call(end)
-    thread.shutdown(wait=False)
-
-
 class FunctionCall:
     """One call, which adds its items to `segments`. It pauses at each full batch.
 
@@ -77,6 +63,7 @@ class FunctionCall:
         self._thread = _take_thread(function.func)
         self._steps = self._run_function()
         self._step: asyncio.Task[None] | None = None
+        self._thread_calls: set[Future[Any]] = set()
         self._is_stopped = False
         self.has_ended = False
         self.error: BaseException | None = None
@@ -138,7 +125,10 @@ class FunctionCall:
         return iter([None]) if self._is_stopped else self._segments.add_item(item)
 
     async def _call_in_thread(self, call: Callable[[], Any]) -> Any:
-        return await asyncio.wrap_future(self._thread.submit(call))
+        future = self._thread.submit(call)
+        self._thread_calls.add(future)
+        future.add_done_callback(self._thread_calls.discard)
+        return await asyncio.wrap_future(future)
 
     async def close(self) -> None:
         """Stop the function, or else abandon its thread."""
@@ -150,9 +140,15 @@ class FunctionCall:
             if self.has_ended and not self.error:
                 _keep_thread(self._function.func, self._thread)
             else:
-                _abandon_thread(self._thread)
+                self._abandon_thread()
             self._capture.close()
             self._output.flush()
+
+    def _abandon_thread(self) -> None:
+        has_cut_call.set()
+        for call in list(self._thread_calls):
+            abandon_call(call)
+        self._thread.shutdown(wait=False)
 
     async def _stop_steps(self) -> None:
         if self._step is not None:

@@ -46,6 +46,11 @@ class RowSegments:
     """The output of one call that begins at a checkpoint. `state`: the dict that the function gets.
 
     One thread may add items while another takes batches.
+
+    Attributes:
+        is_finishing: Set it to make the function pause at its next state.
+        is_finished: Whether it has paused for that reason.
+
     """
 
     def __init__(self, context: CollectContext, checkpoint: ProgramCheckpoint) -> None:
@@ -60,6 +65,7 @@ class RowSegments:
         self._hash = hashlib.blake2b(digest_size=12)
         self._open = _Segment()
         self._closed = collections.deque[tuple[_Segment, ProgramCheckpoint]]()
+        self.is_finishing = self.is_finished = False
         self._count = 0
         self._new_rows = 0
         self._new_bytes = 0
@@ -68,7 +74,8 @@ class RowSegments:
         """Add what the function has yielded. Yields whenever a batch is full. Raises Permanent."""
         if item is self.state:
             self.save_state()
-            yield from self._pause_if_full()
+            self.is_finished = self.is_finishing
+            yield from [None] if self.is_finished else self._pause_if_full()
         elif type(item) is not dict and is_frame(item):
             yield from self._add_frame(item)
         elif isinstance(item, Iterable) and not (isinstance(item, str | bytes) or _is_row(item)):

@@ -26,6 +26,7 @@ from collect_node.plugin import (
 )
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import ROWS_DIFFER, RowsDiffer, RowSegments
+from plugins.shared.open_calls import open_calls, wait_for_stop
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.records.json_batches import convert_inferred_fields
@@ -156,13 +157,19 @@ class PythonSource(Source[PythonSourceOptions]):
         segments = RowSegments(context, start)
         offered = {"config": copy.deepcopy(self.options.config), "state": segments.state}
         arguments = select_arguments(self._function, offered)
+        calls = open_calls.get()
+        await calls.begin_call(segments)
         call = FunctionCall(functools.partial(self._function, **arguments), segments, self._output)
 
         timeout = self.options.timeout
         try:
             while True:
+                segments.is_finishing = calls.closed_at is not None
                 await call.advance(min(CHECKPOINT_SECONDS, timeout))
                 self._has_ended = call.has_ended
+                # A planned stop waits for the function's end or its next state, but no longer than its timeout.
+                is_overdue = calls.closed_at is not None and time.monotonic() - calls.closed_at >= timeout
+                may_stop = segments.is_finished or is_overdue
                 if batch := segments.take_batch():
                     yield add_fields(self._convert_values(batch, context), self.options.add_fields)
                 elif not self._has_ended and time.monotonic() - call.active_at >= timeout:
@@ -170,7 +177,11 @@ class PythonSource(Source[PythonSourceOptions]):
                     raise Retryable(message, code="timeout")
                 if self._has_ended:
                     break
+                if may_stop:
+                    calls.end_call(segments)
+                    await wait_for_stop()
         finally:
+            calls.end_call(segments)
             await call.close()
 
         if call.error is not None:

@@ -9,6 +9,7 @@ or repeats it, a task that upserts by this key stops. Any other task goes on wit
 """
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
@@ -44,7 +45,7 @@ from plugins.catalog.capabilities import DisposableState, DisposesState
 from plugins.transforms.disposable_code import is_self_contained, prepare_private_copy
 from plugins.transforms.function_code import CALLER, REFERENCE, REFERENCE_FORMS, get_allowed_folder
 from plugins.transforms.function_output import FunctionOutput
-from plugins.transforms.function_threads import submit_call, take_turn
+from plugins.transforms.function_threads import CLOSE_SECONDS, abandon_call, has_cut_call, submit_call, take_turn
 from plugins.transforms.sent_code import find_code
 
 if TYPE_CHECKING:
@@ -166,7 +167,15 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
                 raise CancelledError
             return call()
 
-        return submit_call(self._thread_key, call_unless_cancelled).result()
+        future = submit_call(self._thread_key, call_unless_cancelled)
+        while not future.done():
+            was_cancelled = self.is_cancelled
+            with contextlib.suppress(TimeoutError):
+                future.exception(CLOSE_SECONDS)
+            if was_cancelled and future.running():
+                abandon_call(future)
+                break
+        return future.result()
 
     def _iter_outcomes(self, records: Sequence[Record]) -> Iterator[list[Record] | FunctionFault]:
         rows = iter(records)
@@ -190,10 +199,11 @@ class PythonTransform(Transform[PythonOptions], DisposesState):
                 self._check_row_key(batch.schema.key, batch.records[index], outcome)
                 records += outcome
                 origins += [index] * len(outcome)
-            elif outcome.is_fatal:
+                continue
+            has_cut_call.set()
+            if outcome.is_fatal:
                 raise Permanent(self._describe_fault(outcome), code="function")
-            else:
-                rejected.append(Rejected(batch.records[index], self._describe_fault(outcome), "function"))
+            rejected.append(Rejected(batch.records[index], self._describe_fault(outcome), "function"))
         return replace(batch, records=records, rejected=rejected, origins=origins)
 
     def _check_row_key(self, key: Sequence[str], given: Record, rows: Sequence[Record]) -> None:

@@ -34,6 +34,7 @@ from plugins.http.redirects import (
 from plugins.http.request import HttpRequest
 from plugins.http.session import RequestTurn, require_session
 from plugins.http.urls import is_same_origin
+from plugins.shared.open_calls import open_calls
 from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.urls import get_origin
@@ -249,9 +250,10 @@ class SiteClient:
             built = msgspec.structs.replace(self._build_request(request), is_large=is_large)
             cookies = self.cookies
             try:
-                return await exchange_request(
-                    self._session, built, read_response, data=request.body, auto_decompress=not request.is_raw
-                )
+                async with open_calls.get():
+                    return await exchange_request(
+                        self._session, built, read_response, data=request.body, auto_decompress=not request.is_raw
+                    )
             except EXCHANGE_ERRORS as error:
                 raise explain_exchange_error(error, self._session, built) from None
 

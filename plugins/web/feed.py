@@ -107,7 +107,7 @@ class FeedSource(Source[FeedOptions]):
             encoding=options.encoding,
             cache=0,
         )
-        response = await HttpClient(self.context, None).send_request(lambda _: request)
+        response = await HttpClient(self.context, None, reads_rows=True).send_request(lambda _: request)
         classify_response(response, (), self.context.clock())
         return response
 

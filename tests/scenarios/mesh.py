@@ -180,7 +180,11 @@ class Node:
     def send_signal(self, number: signal.Signals, *, workers: bool = False) -> None:
         """Signal the node; `workers`: and its worker processes, as when the whole machine stands still."""
         if workers:
+            children = psutil.Process(self.pid).children()
             os.killpg(self.pid, number)
+            for child in children:  # a worker that runs the code of users has a group of its own
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(child.pid, number)
         else:
             os.kill(self.pid, number)
 

@@ -164,6 +164,10 @@ class ModelRunner:
         if key in self.jobs:
             self.stopping[key] = drain
 
+    def finish(self, job: Job | None) -> None:
+        if job is not None and self.jobs.get(job.key) is job:
+            self.stopping.setdefault(job.key, True)
+
     # ---- steps
 
     def _begin_job(self, job: Job) -> None:

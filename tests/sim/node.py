@@ -20,7 +20,7 @@ from gossip.swim import Swim
 from gossip.versions import PROTOCOL
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
-from node.core.protocol.effects import Effect, RunJobs, SavePromises, StopJob
+from node.core.protocol.effects import Effect, FinishJob, RunJobs, SavePromises, StopJob
 from node.core.protocol.jobs import BundleReport, JobKey, JobReport
 from node.core.protocol.messages import NodeInfo
 from node.core.user_facts import FactWrite
@@ -221,7 +221,7 @@ class SimNode:
             self._handle_gossip_event(SetMeta(self._build_meta()))
 
     def _build_meta(self) -> Meta:
-        ready = self.compared and not self.stalled and not self.stopping
+        ready = self.compared and not self.stalled and (not self.stopping or self.core.executor.is_finishing)
         return Meta(
             name=self.name,
             region=self.config.region,
@@ -385,6 +385,8 @@ class SimNode:
                 self.runner.run_all(jobs)
             case StopJob(key, drain):
                 self.runner.stop(key, drain=drain)
+            case FinishJob(key):  # its open request takes a while
+                self._call_later(0.3, functools.partial(self.runner.finish, self.runner.jobs.get(key)))
             case SavePromises(serial, items):
                 self.disk.content.promises += items
                 self._call_later(0.01, lambda: self._on_promises_saved(serial))

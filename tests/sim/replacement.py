@@ -9,7 +9,13 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from node.core.departure import HANDOVER_TIMEOUT, find_pending_handover
+from node.core.departure import (
+    FINISH_TIMEOUT,
+    HANDOVER_TIMEOUT,
+    begin_finishing,
+    find_pending_handover,
+    has_running_jobs,
+)
 from node.core.protocol.leases import LOCK_PREFIX, LeaseToken
 from node.core.quorum.request import LeaseResult
 from tests.sim import checkers
@@ -88,11 +94,20 @@ class Replacement:
 
     def send_sigterm(self, node: SimNode) -> None:
         """Take the steps of `NodeApp.stop`."""
-        node.core.executor.set_paused(paused=True)
-        node.core.steward.hand_over_all_slots()
-        node.stopping = node.core.copies.stopping = True
+        begin_finishing(node.core)
+        node.stopping = True
         node.set_weight(node.weight)  # gossips the metadata
-        deadline = node.now + HANDOVER_TIMEOUT
+        began = node.now
+        deadline = began + HANDOVER_TIMEOUT
+
+        def finish() -> None:
+            if has_running_jobs(node.core) and node.now < began + FINISH_TIMEOUT:
+                node._call_later(0.1, finish)
+                return
+            node.core.executor.set_paused(paused=True)
+            node.core.steward.hand_over_all_slots()
+            node.set_weight(node.weight)
+            poll()
 
         def poll() -> None:
             pending = find_pending_handover(node.core)
@@ -103,7 +118,7 @@ class Replacement:
             node.leave()
             node._call_later(0.5, node.crash)
 
-        poll()
+        finish()
 
     def stop_nodes(self, nodes: Sequence[SimNode]) -> None:
         """Stop the nodes at once, and take their disks away."""

@@ -22,6 +22,12 @@ class StopJob(msgspec.Struct, frozen=True):
     drain: bool
 
 
+class FinishJob(msgspec.Struct, frozen=True):
+    """Asks the runtime to drain a job as soon as its open requests and function calls have ended."""
+
+    key: JobKey
+
+
 class SetRate(msgspec.Struct, frozen=True):
     """Change the rate of a running job, in units per second. Only for jobs that started with a rate."""
 
@@ -46,4 +52,16 @@ class Notice(msgspec.Struct, frozen=True):
     data: dict[str, object]
 
 
-Effect = Append | Send | Resend | SendSnapshot | RunJobs | StopJob | SetRate | WriteSettled | SavePromises | Notice
+Effect = (
+    Append
+    | Send
+    | Resend
+    | SendSnapshot
+    | RunJobs
+    | StopJob
+    | FinishJob
+    | SetRate
+    | WriteSettled
+    | SavePromises
+    | Notice
+)

@@ -142,12 +142,13 @@ class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeed
 class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):
     """Steward -> executor: stop these jobs, if they were leased under `token` or an older one. Answer: Reports.
 
-    With `drain`, the jobs commit before they stop.
+    With `drain`, the jobs commit before they stop. With `finish`, their open requests and function calls end first.
     """
 
     keys: list[JobKey]
     token: tuple[int, str, int]
     drain: bool = True
+    finish: bool = False
 
 
 class Rates(ReplicaMessage, frozen=True, array_like=True):

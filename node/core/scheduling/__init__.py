@@ -36,7 +36,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `retries`: whether a failed shard gets another attempt, and when
 - `fault_hosts`: on which host an error arose, and whether a job has worked there
 - `avoidance`, `endpoints`: keep jobs away from a host on which they fail, until it is repaired
-- `quarantine`: pauses a task that keeps hanging or crashing its worker process
+- `quarantine`: pauses or fails a task that keeps hanging or crashing its worker process
 - `dead_letters`: records that were set aside, and their replay
 - `executor`: which leased jobs this node runs
 
@@ -64,7 +64,7 @@ Stewards
   leases.
 - A slot goes back to a preferred replica when that replica is stable and has all of the steward's data. The more
   often a node has died, the longer it must be alive to be stable.
-- Before a steward hands over a slot, it stops the jobs of that slot and records their positions.
+- Before a steward hands over a slot, it lets the jobs of that slot end their open calls, and records their positions.
 - If a node claims a slot while it is cut off from most of the slot's replicas, the previous steward claims the slot
   again, once for each return of that node.
 - A drained node is a replica of no slot. It hands over all its slots, and may stop when other disks hold its copies.

@@ -31,7 +31,7 @@ from cachetools import FIFOCache
 from gossip.identity import NodeId
 from gossip.member import PeerRotation
 from node.core.protocol import messages
-from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
+from node.core.protocol.effects import Effect, FinishJob, RunJobs, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport, Jobs, StoppedReport
 from node.core.protocol.wire import pack_report
 from node.core.quorum.permit import RunPermits
@@ -80,14 +80,14 @@ class _JobLease:
     come from the sink, which gives all executions the same one.
     """
 
-    __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token", "written")
+    __slots__ = ("at", "diverged", "finishing", "job", "owner", "positions", "stopping", "token", "written")
 
     def __init__(self, job: Job, owner: NodeId, changed_at: float) -> None:
         self.job = job
         self.owner = owner
         self.token = job.token
         self.at = changed_at
-        self.stopping = self.diverged = False
+        self.stopping = self.finishing = self.diverged = False
         self.positions = deque([job.resume], MAX_POSITIONS)
         self.written = 0
 
@@ -142,6 +142,8 @@ class Executor:
         self.concurrency = concurrency
         self.places = Places()
         self.paused = False
+        self.is_finishing = False
+        """Whether the node is paused by `finish_jobs`."""
         self.permits = permits or RunPermits(math.inf)
         self.failing_endpoints = FailingEndpoints()
         self.written = 0
@@ -235,9 +237,12 @@ class Executor:
         """Take the jobs that a steward has leased to this node. A job that runs or has ended is not started again."""
         if owner != self.me:
             self._credit_due.add(owner)
-        if isinstance(jobs, JobBundle) and self._accept_bundle(owner, jobs, now):
-            return
+        if not (isinstance(jobs, JobBundle) and self._accept_bundle(owner, jobs, now)):
+            self._accept_single_jobs(owner, jobs, now)
+        if self.is_finishing:  # the steward did not know that yet
+            self.finish_jobs()
 
+    def _accept_single_jobs(self, owner: NodeId, jobs: Jobs, now: float) -> None:
         for job in jobs:
             if (lease := self._find_lease(job.key)) is not None:  # it runs here already
                 if job.token >= lease.token:
@@ -336,11 +341,26 @@ class Executor:
         self.permits.handle_reply(steward, reply, now)
         self._queue_permitted_jobs()
 
-    def revoke_jobs(self, keys: list[JobKey], token: tuple[int, str, int], *, drain: bool) -> None:
+    def revoke_jobs(
+        self, keys: list[JobKey], token: tuple[int, str, int], *, drain: bool, finish: bool = False
+    ) -> None:
         for key in keys:
             lease = self._find_lease(key)
-            if lease is not None and lease.token <= tuple(token) and not lease.stopping:
+            if lease is None or lease.token > tuple(token) or lease.stopping:
+                continue
+            if finish:
+                self._finish_job(key, lease)
+            else:
                 self._stop_job(key, lease, drain=drain)
+
+    def _finish_job(self, key: JobKey, lease: _JobLease) -> None:
+        """Stop a job after its open calls. It is not `stopping`, so a pause or a cancel still acts at once."""
+        if self.permits.is_job_waiting(key):
+            self._stop_job(key, lease, drain=True)
+        elif not lease.finishing:
+            lease.finishing = True
+            self._start_queued_jobs()  # the runner ignores a job that it does not know yet
+            self._effects.append(FinishJob(key))
 
     def _stop_job(self, key: JobKey, lease: _JobLease, *, drain: bool) -> None:
         lease.stopping = True
@@ -464,8 +484,18 @@ class Executor:
     def set_paused(self, *, paused: bool) -> None:
         """Pause or resume this node. A paused node asks for no jobs and stops its own, so that other nodes run them."""
         self.paused = paused
+        self.is_finishing = False
         if paused:
             self.drain_jobs()
+
+    def finish_jobs(self) -> None:
+        """Pause this node for a planned stop: its jobs stop only when their open requests and calls have ended."""
+        self.paused = self.is_finishing = True
+        for bundle in list(self._bundles):
+            self._split_bundle(bundle)
+        for key, lease in list(self._leases.items()):
+            if not lease.stopping:
+                self._finish_job(key, lease)
 
     def drain_jobs(self, tenant: str | None = None) -> None:
         """Let all jobs commit and stop, or only those of one tenant."""

@@ -115,6 +115,10 @@ class FailureStreaks:
         is_certain = key.login or is_repeated or len(streak.tasks) >= CERTAIN_STREAK
         return bool(is_certain or now >= streak.since + SUCCESS_DELAY) and self._is_long_enough(key, streak)
 
+    def is_in_streak(self, key: ServerKey, task: LiveTask) -> bool:
+        """Check that nothing has succeeded at the key since the task has first failed there."""
+        return key in self.streaks and task.id in self.streaks[key].tasks
+
     def _is_long_enough(self, key: ServerKey, streak: Streak) -> bool:
         if not self._should_trip(key, streak):
             return False

@@ -13,6 +13,9 @@ up no attempt. But the tasks themselves may be the fault, as with a run of bad i
 something that it has delivered before; see `health_checks`. Without such a check, the tasks probe with their own
 attempts once all of them have failed.
 
+A login that has worked needs no backlog. Its key closes if any one-off task is refused twice, without a success in
+between. Its password was probably changed, and the mesh will get the new one.
+
 One endpoint of an API may be broken while the others work. So if a workload that has not failed has a success, the
 outage becomes *partial*: the key stays closed only for the workloads that have failed. A key for each task batch would
 instead multiply probes and alerts, and a batch of a few tasks would never find an outage.
@@ -77,6 +80,8 @@ MAX_EARLY_PROBES = 5
 """The most `Workload`s of an outage that may try one task as soon as they begin to wait, as their endpoint may work."""
 LOGIN_DELAY = 3.0
 """Seconds for which a task with a refused login waits, to see whether others are refused too."""
+PASSWORD_CODES = frozenset({"credentials", "sign-in"})
+"""The errors that can only mean a refused password. A 401 may also concern one URL, and a 403 often does."""
 MAX_COMPARED_ITEMS = 100
 """The most recent `BulkGroup`s that are searched for other tasks with the login that was refused to a task."""
 MAX_SORTED_PER_TICK = 200
@@ -97,6 +102,7 @@ class Outage:
         breaker: Decides when a task probes, and when the steward fails the waiting tasks.
         retry_seconds: For how long one of its tasks would be retried alone.
         workloads: The workloads in which a task has failed. For a source, each of them gets a health check.
+        is_rotation: Whether the key is a login that had worked.
         is_partial: Whether the server works for other workloads, so that only `workloads` wait.
         waiting_workloads: The first few workloads that wait without having failed. `early_probes` has an item of each.
         has_untried_tasks: Whether any task had not failed yet, at the last probe.
@@ -114,6 +120,7 @@ class Outage:
     breaker: CircuitBreaker
     queue: RateQueue[BacklogItem] = field(default_factory=RateQueue)
     workloads: dict[Workload, None] = field(default_factory=dict)
+    is_rotation: bool = False
     is_partial: bool = False
     waiting_workloads: set[Workload] = field(default_factory=set)
     early_probes: list[BacklogItem] = field(default_factory=list)
@@ -133,9 +140,9 @@ class Outage:
         """Whether a failed probe (trial task) counts against the attempts of its task.
 
         It does once every waiting task has failed, because the tasks may then be at fault. It does not if a health
-        check has failed too, or if the outage is that of a proxy.
+        check has failed too, or if no task can be the cause: a proxy has failed, or a password is refused.
         """
-        if self.key.side == "proxy":  # no task can be the cause of its failure
+        if self.key.side == "proxy" or (self.is_rotation and self.report.code in PASSWORD_CODES):
             return False
         return not (self.has_untried_tasks or self.breaker.has_failed_check)
 
@@ -179,20 +186,20 @@ class Outages:
     def _list_task_keys(self, task: LiveTask) -> list[ServerKey]:
         """Return the keys of the servers and logins that the task's next job needs, if the task waits during outages.
 
-        Only a one-off task without targets does, if it has a solo run or is in a task batch. For any other task, and
-        for `[[steps]]` and replays, the list is empty.
+        Only a one-off task without targets does. Unless it has a solo run or is in a task batch, it waits only for its
+        logins. For any other task, and for `[[steps]]` and replays, the list is empty.
         """
         run = task.run
         # Steps have servers of their own, and a replay of dead letters does not read the source.
         if run is None or run.loaded is not None or run.request.kind == "letters":
             return []
         spec = run.effective.spec
-        is_one_off = not (spec.is_recurring or run.effective.is_continuous)
-        is_one_of_many = run.solo or task.submission.batch
-        if spec.targets or not (is_one_off and is_one_of_many):
+        if spec.targets or not run.effective.is_one_off:
             return []
 
         keys = derive_server_keys(task.tenant, spec)
+        if not (run.solo or task.submission.batch):
+            keys = [key for key in keys if key.login and not self._scheduler.is_command]
         return [key for key in keys if key.side == "sink"] if run.phase == "publish" else keys
 
     def record_progress(self, task: LiveTask, shard: LiveShard, report: JobReport) -> None:
@@ -272,15 +279,22 @@ class Outages:
             return report
 
         outage = self._find_holding_outage(key, workload)
-        if outage is None and self.history.record_failure(key, task, workload, leased_at):
-            outage = self._close_key(key, task.tenant, task.run.effective.spec, report)
+        may_be_rotation = bool(key.login) and self._may_be_rotation(report)
+        is_rotation = may_be_rotation and self.history.get_worked_ms(key) > 0
+        if outage is None:
+            is_outage = self.history.record_failure(key, task, workload, leased_at)
+            is_refused_again = key in task.failed_keys and self.history.is_in_streak(key, task)
+            if is_outage or (is_rotation and is_refused_again):
+                outage = self._close_key(key, task.tenant, task.run.effective.spec, report)
         if outage is None:
             # A refused login is final, so the first tasks would have failed by the time that the key closes.
             is_first_refusal = key.login and not report.retryable and key not in task.failed_keys
-            if is_first_refusal and self._has_backlog(key, task, leased_at):
+            peers_may_know = may_be_rotation and len(self._scheduler.ownership.get_live_nodes()) > 1
+            if is_first_refusal and (is_rotation or peers_may_know or self._has_backlog(key, task, leased_at)):
                 return _convert_to_wait(report, LOGIN_DELAY)
             return report
 
+        outage.is_rotation = is_rotation and not outage.is_partial
         retry, attempts = get_retry_policy(self._scheduler, task)
         outage.add_workload(workload)
         outage.retry_seconds = max(outage.retry_seconds, report.give_up_after or sum_retry_delays(retry, attempts))
@@ -293,6 +307,10 @@ class Outages:
         if self._is_sent_once(key, task) or outage.spends_attempts:
             return replace(report, retryable=True)
         return _convert_to_wait(report, report.after or 0.0)
+
+    def _may_be_rotation(self, report: FailedReport) -> bool:
+        """Check whether a refused login may get a new password while its task waits. That of a command cannot."""
+        return (report.code in PASSWORD_CODES or report.code == "http-401") and not self._scheduler.is_command
 
     def _is_sent_once(self, key: ServerKey, task: LiveTask) -> bool:
         """Check whether the task's failed request must not be repeated, even in an outage.

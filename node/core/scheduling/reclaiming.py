@@ -52,10 +52,12 @@ class LeaseReclaimer:
 
     # ---- revoking
 
-    def revoke_leases(self, task: LiveTask, *, drain: bool, keep_publishing: bool = False) -> None:
+    def revoke_leases(
+        self, task: LiveTask, *, drain: bool, keep_publishing: bool = False, finish: bool = False
+    ) -> None:
         """Take back every lease of the run. The last reports of the executors say what the sinks hold.
 
-        With `keep_publishing`, the streams that are being published may finish.
+        With `keep_publishing`, the streams that are being published may finish. `finish`: see `RevokeJobs`.
         """
         run = task.run
         if run is None:
@@ -65,9 +67,9 @@ class LeaseReclaimer:
             if shard.node is not None and not (keep_publishing and run.is_stream_publish(shard)):
                 by_node.setdefault(shard.node, []).append(run.make_job_key(str(task.id), shard))
         for node, keys in by_node.items():
-            self._scheduler.effects.append(Send(node, messages.RevokeJobs(keys, run.token, drain)))
+            self._scheduler.effects.append(Send(node, messages.RevokeJobs(keys, run.token, drain, finish)))
 
-    def revoke_bulk_leases(self, group: BulkGroup, token: Token | None) -> None:
+    def revoke_bulk_leases(self, group: BulkGroup, token: Token | None, *, finish: bool = False) -> None:
         """Take back the leases of a bulk group. The next steward cannot do it, because it did not lease the jobs."""
         if token is None:
             return
@@ -76,7 +78,7 @@ class LeaseReclaimer:
             task = str(TaskId(group.slot, group.submission, index))
             by_node.setdefault(lease.node, []).append(JobKey(task, FIRST_RUN, JobKind.SOLO, "0"))
         for node, keys in by_node.items():
-            self._scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True)))
+            self._scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True, finish=finish)))
 
     # ---- lost and silent executors
 

@@ -42,10 +42,10 @@ from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, 
 from node.core.scheduling.health_checks import POSTPONED_RETRY_DELAY, PostponedFailure
 from node.core.scheduling.outages import Outages
 from node.core.scheduling.past import is_starting_over
-from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
+from node.core.scheduling.quarantine import CrashVerdict, count_crash, describe_crashes, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.restarts import should_restart_run
-from node.core.scheduling.retries import FailedAttempt, count_rate_limit
+from node.core.scheduling.retries import FailedAttempt, count_rate_limit, has_sent_only_request
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.shards import OPEN_STATES, LiveShard
@@ -568,11 +568,18 @@ class ResultRecorder:
         shard.code = report.code
         shard.fault = report.fault
 
-        failure = self._assess_failure(task, shard, self._outages.record_failure(task, report, shard.leased_at))
+        judged = self._outages.record_failure(task, report, shard.leased_at)
+        if has_sent_only_request(self.scheduler, task, shard, report):
+            judged = msgspec.structs.replace(judged, give_up_after=None)
+        failure = self._assess_failure(task, shard, judged)
         failure.count()
         count_rate_limit(task, shard, report, self.scheduler.now)
-        quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
-        if quarantined or failure.should_retry():
+        crash = count_crash(self.scheduler, task, run, shard) if report.blamed else None
+        if crash is CrashVerdict.FAILED:
+            shard.error = describe_crashes(report.error)
+            self._fail_shard(task, run, shard, msgspec.structs.replace(report, error=shard.error))
+            return
+        if crash is CrashVerdict.QUARANTINED or failure.should_retry():
             delay = failure.compute_delay()
             self._schedule_attempt(task, run, shard, delay)
             self.scheduler.emit_notice(

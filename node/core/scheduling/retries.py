@@ -14,6 +14,7 @@ from collect_node._plugin.errors import PROXY_FAILED
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
 from node.core.protocol.jobs import FailedReport
+from node.core.scheduling.health_checks import sends_requests
 from node.core.scheduling.run_start import iter_positions
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
@@ -53,6 +54,18 @@ def get_retry_policy(scheduler: SchedulerState, task: LiveTask) -> tuple[Retry, 
     """Return the policy that applies to the task, and its number of attempts."""
     retry = scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
     return retry, retry.attempts or scheduler.default_attempts
+
+
+def has_sent_only_request(scheduler: SchedulerState, task: LiveTask, shard: LiveShard, report: FailedReport) -> bool:
+    """Check whether a task with one attempt must not wait for its sink, because it would then send its POST again.
+
+    A small task reads its source before it opens its sink.
+    """
+    is_solo = task.run is not None and task.run.solo
+    has_failed_in_sink = report.fault is not None and report.fault.side == "sink"
+    source = task.effective.spec.source
+    may_have_acted = sends_requests(source) and source.get("method", "GET") != "GET" and shard.position is None
+    return is_solo and has_failed_in_sink and may_have_acted and get_retry_policy(scheduler, task)[1] == 1
 
 
 def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now: float) -> None:

@@ -16,6 +16,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
+from plugins.shared.open_calls import OpenCalls
+
 T = TypeVar("T")
 
 TURN_SECONDS = 0.004
@@ -40,14 +42,16 @@ class JobControl:
             follows.
         shielded: Set by the job while it must not be interrupted. It checks `stop_reason` afterwards.
         waiting: Whether the job is in `wait_interruptibly`.
+        calls: The requests and function calls that a planned stop lets end, before it drains the job.
 
     """
 
-    __slots__ = ("_closing", "_interrupted", "_task", "_woken", "shielded", "stop_reason", "waiting")
+    __slots__ = ("_closing", "_interrupted", "_task", "_woken", "calls", "shielded", "stop_reason", "waiting")
 
     def __init__(self) -> None:
         self.stop_reason: StopReason | None = None
         self.shielded = False
+        self.calls = OpenCalls()
         self._task: asyncio.Task[object] | None = None
         self.waiting = False
         self._woken = False

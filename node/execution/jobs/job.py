@@ -70,6 +70,8 @@ class JobRun:
         step: What the job is doing. The handler keeps it up to date, so that an error can name its plugin.
         shard: The part of the job that moves rows, if its handler has one.
 
+    With `owns_task`, only `control` may cancel the job's asyncio task, so any other cancellation is a plugin's error.
+
     """
 
     def __init__(
@@ -80,7 +82,9 @@ class JobRun:
         *,
         control: JobControl | None = None,
         started_at: float | None = None,
+        owns_task: bool = False,
     ) -> None:
+        self._owns_task = owns_task
         self.plugins = plugins
         self.control = control or JobControl()
         self.emit = emit
@@ -99,7 +103,7 @@ class JobRun:
         return self.plugins.info.job
 
     async def run(self, handler: JobHandler) -> None:
-        """Run the job to its last report. It raises only if something other than `control` cancels its asyncio task."""
+        """Run the job to its last report. It raises only if its caller cancels its asyncio task."""
         self.control.attach_task()
         current_notices.set(self.plugins.notices)
 
@@ -109,10 +113,13 @@ class JobRun:
             except Permanent as refusal:
                 await insert_owner_name(self.plugins, refusal)
                 raise
-        except asyncio.CancelledError:
-            if not self.control.absorb_cancellation():
+        except asyncio.CancelledError as error:
+            if self.control.absorb_cancellation():
+                report = self.describe_early_stop()
+            elif self._is_cancelled_by_caller():
                 raise
-            report = self.describe_early_stop()
+            else:
+                report = self._describe_error(error)
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
@@ -163,6 +170,11 @@ class JobRun:
         fault = Fault(code="timeout", side=side, plugin=plugin, may_be_local=not has_read)
         return FailedReport(**self.job.report_header, code="timeout", error=message, fault=fault)
 
+    def _is_cancelled_by_caller(self) -> bool:
+        """Tell that from a `CancelledError` of a plugin, as when a driver cancels a read whose connection closes."""
+        task = asyncio.current_task()
+        return not self._owns_task and task is not None and task.cancelling() > 0
+
     def _get_step(self) -> JobStep:
         return self.step or (self.shard.step if self.shard is not None else NO_STEP)
 
@@ -174,5 +186,9 @@ class JobRun:
         writes = self.plugins.notices.sum_writes()
         if writes and writes.waits_since_ms:
             self.control.shielded = True  # the sink now commits what has waited
-        if self.shard is not None:
-            await self.shard.close()
+        try:
+            if self.shard is not None:
+                await self.shard.close()
+        except asyncio.CancelledError:
+            if self._is_cancelled_by_caller():
+                raise

@@ -137,6 +137,7 @@ class OpenShape:
         self.replaces_rows = replaces_rows(info, 0)
         self._reads_clock = any(names.run_fields or names.filters_by_time for names in plugins.binder.transforms)
         self._opening = asyncio.create_task(self._open())
+        self._opening.add_done_callback(self._end_opening)
 
     async def _open(self) -> None:
         """Prepare the plugins. After an error each job runs by itself, and reports that error if it recurs."""
@@ -156,6 +157,8 @@ class OpenShape:
                 await self.transforms.open()
             self.is_usable = True
 
+    def _end_opening(self, _opening: asyncio.Task[None]) -> None:
+        """Let the tasks go on, even if a plugin has raised `CancelledError`."""
         if not self.is_usable:
             self._expires_at = 0
         self.opened.set()

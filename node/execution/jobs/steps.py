@@ -16,6 +16,7 @@ from node.spec.steps import build_program_table, explain_forbidden_sql, list_sql
 from node.spec.streams import has_placeholder
 from plugins.bridges.step import ProgramStep
 from plugins.catalog.capabilities import ListsCopies, RunsSql, require_capability
+from plugins.shared.open_calls import open_calls
 
 MAX_SHOWN_OUTPUT = 850
 """Characters of a program's output in an error. The whole error has at most `failures.MAX_MESSAGE_LENGTH`."""
@@ -46,10 +47,11 @@ class StepRunner:
                 self.label = f"the rows are published, but {self.label}"
             self._emit(ProgressReport(**job.report_header, position=self.done))
             try:
-                if step.program is None:
-                    await self._run_sql(step)
-                else:
-                    await self._run_program(step)
+                async with open_calls.get():
+                    if step.program is None:
+                        await self._run_sql(step)
+                    else:
+                        await self._run_program(step)
             except TimeoutError:
                 raise Retryable(_describe_timeout(step), code="timeout") from None
             self.done += 1

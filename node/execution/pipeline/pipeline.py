@@ -378,8 +378,8 @@ class Pipeline:
 
     def _background_commit_failed(self) -> bool:
         commit = self._background_commit
-        return commit is not None and commit.done() and commit.exception() is not None
+        return commit is not None and commit.done() and (commit.cancelled() or commit.exception() is not None)
 
     def _on_background_commit(self, commit: asyncio.Task[None]) -> None:
-        if not commit.cancelled() and commit.exception() is not None:
+        if commit.cancelled() or commit.exception() is not None:
             self._control.interrupt_wait()

@@ -5,6 +5,7 @@
     job_costs          measures the jobs of bundles, so that cheap ones fill one worker before the next
     worker_process     the node's end of one worker process
     watchdog           when a worker must be killed for a hang or its memory, and which tasks then run alone
+    retirement         replaces a worker in which a function has left a thread or a program behind
     blocked_code       finds the line at which an outside plugin blocks, from within its worker
     plugin_logs        passes what outside plugins give to `logging` on to the log of their task
     crashed_targets    finds the target whose input crashes a worker

@@ -201,6 +201,16 @@ class Runner:
             entry.successor = None
             self._request_stop(entry, StopReason.DRAIN if drain else StopReason.STOP)
 
+    def finish_job(self, key: JobKey) -> None:
+        """Drain the job as soon as its open requests and function calls have ended. It begins no further one."""
+        if (entry := self._find_job_entry(key)) is None:
+            return
+        entry.successor = None
+        if entry.pooled:
+            self._pool.finish_job(key)
+        else:
+            entry.stop_reason = StopReason.DRAIN
+
     def set_job_rate(self, key: JobKey, rate: float) -> None:
         """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
         if (entry := self._find_job_entry(key)) is None:

@@ -4,22 +4,23 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport, has_plain_counts, is_plain_success
-from node.execution.host.loop import StopReason
+from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.failures import build_refusal_report, build_unencodable_report
 from node.execution.jobs.job import JobHandler, JobRun, enforce_deadline
-from node.execution.workers.worker_protocol import JobReported
+from node.execution.workers.worker_protocol import CallsEnded, JobReported
 from plugins.shared.concurrency import TaskSet
+from plugins.shared.open_calls import open_calls
 from state.facts import FIRST_RUN
 
 if TYPE_CHECKING:
     from node.execution.jobs.open_shapes import OpenShapes
     from node.execution.jobs.small_tasks import SmallTask
 
-SendResult = Callable[[JobReported | BundleProgress, bool], None]
+SendResult = Callable[[JobReported | BundleProgress | CallsEnded, bool], None]
 """Sends a message to the node. The second argument says whether a job has ended."""
 
 
@@ -35,6 +36,8 @@ class RunningJobs:
         self._shapes: OpenShapes | None = None
         self._bundle_numbers: dict[JobKey, int] = {}
         """The number of the bundle of each job that is still in one."""
+        self._finishing: dict[JobKey, JobControl] = {}
+        """The jobs that must finish, and still wait for their open calls."""
         self._successes = BundleSuccesses(lambda progress: send(progress, True))
         self._tasks = TaskSet()
 
@@ -58,20 +61,39 @@ class RunningJobs:
         now = self._host.monotonic()
         for key, spec in bundle.specs.items():
             task = self._small_tasks[key] = small_tasks.SmallTask(lease, key, spec, self, now)
+            open_calls.set(task.control.calls)  # the new asyncio task inherits it
             self._tasks.start(task.run())
         return True
 
     def _start_job(self, job: Job) -> None:
         try:
-            run = self._runs[job.key] = JobRun(JobPlugins(job, self._host), self._host, self._send_report)
+            run = JobRun(JobPlugins(job, self._host), self._host, self._send_report, owns_task=True)
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:
+            self._runs[job.key] = run
+            open_calls.set(run.control.calls)
             self._tasks.start(run.run(self._handle_job))
 
     def stop_job(self, key: JobKey, reason: StopReason) -> None:
         if job := self._runs.get(key) or self._small_tasks.get(key):
             job.control.request_stop(reason)
+
+    def finish_job(self, key: JobKey) -> None:
+        """Let the job begin no further call, and drain it when its open ones have ended."""
+        if job := self._runs.get(key) or self._small_tasks.get(key):
+            job.control.calls.close()
+            self._finishing[key] = job.control
+            self._drain_if_settled(key)
+
+    def _drain_if_settled(self, key: JobKey) -> None:
+        job = self._runs.get(key) or self._small_tasks.get(key)
+        if job is None or job.control is not self._finishing[key]:  # it has ended, and may have been leased again
+            del self._finishing[key]
+        elif job.control.calls.is_settled:
+            del self._finishing[key]
+            job.control.request_stop(StopReason.DRAIN)  # at once, or it might get a connection and send its request
+            self._send(CallsEnded(key), False)
 
     def set_rate(self, key: JobKey, rate: float) -> None:
         if key in self._runs:
@@ -86,6 +108,8 @@ class RunningJobs:
         for task in self._small_tasks.values():
             if task.timeout is not None:
                 enforce_deadline(task.control, task.started_at + task.timeout, now)
+        for key in list(self._finishing):
+            self._drain_if_settled(key)
         if self._shapes is not None:
             self._shapes.drop_expired()
 
@@ -114,7 +138,14 @@ class RunningJobs:
             self._send_report(build_unencodable_report(task.plugins, error))
 
     def start_job_run(self, task: "SmallTask") -> JobRun:
-        run = JobRun(task.plugins, self._host, self._send_report, control=task.control, started_at=task.started_at)
+        run = JobRun(
+            task.plugins,
+            self._host,
+            self._send_report,
+            control=task.control,
+            started_at=task.started_at,
+            owns_task=True,
+        )
         del self._small_tasks[task.key]
         self._runs[task.key] = run
         return run

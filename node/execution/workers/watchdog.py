@@ -75,13 +75,14 @@ class KillReason(NamedTuple):
     "crash", "hang"  one of its tasks
     "stop"           a job that had to stop; the other jobs can simply start again
     "host"           the host, which is frozen or cannot start workers
+    "retired"        a function whose job has ended; see `retirement`
     "memory"         several workers, which have exceeded a memory limit together
 
     `late_job` is the job of the `OverdueCall` for which the worker was killed, if there is one.
     """
 
     reason: str
-    fault: Literal["crash", "hang", "stop", "host", "memory"]
+    fault: Literal["crash", "hang", "stop", "host", "retired", "memory"]
     late_job: JobKey | None = None
 
 

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from collect_node._plugin.remedies import TASK_WORDING, wording
 from collect_node.platform.loops import connect_socket, run_loop
+from collect_node.platform.process_groups import OwnGroup
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
 from collect_node.platform.sockets import inherit_socket
 from node.base.logs import mask_library_logs, report_loop_error
@@ -38,6 +39,7 @@ from node.execution.workers.blocked_code import DirectWriter, PluginMonitor
 from node.execution.workers.plugin_logs import PluginLogHandler
 from node.execution.workers.running_jobs import RunningJobs
 from node.execution.workers.worker_protocol import (
+    FinishWorkerJob,
     FrameDecoder,
     Heartbeat,
     LoopBlocked,
@@ -58,8 +60,7 @@ from node.execution.workers.worker_protocol import (
 from node.job_catalog import create_targets_source, handle_job
 from plugins.http.session import SessionPool
 from plugins.shared.network.net import NetworkRules
-from plugins.transforms import function_output
-from plugins.transforms.function_threads import running_calls
+from plugins.transforms import function_output, function_threads
 from state.storage.cipher import Cipher
 
 TICK_INTERVAL = 0.25
@@ -75,6 +76,7 @@ class NodeConnection(asyncio.Protocol):
         self._write: Callable[[bytes], None]
         self._host: PluginHost
         self._monitor: PluginMonitor | None = None
+        self._group: OwnGroup | None = None
         self._jobs: RunningJobs
         self._counters = PluginCounters()
         self._calls = WorkerCalls(self._send)
@@ -94,6 +96,8 @@ class NodeConnection(asyncio.Protocol):
                     self._jobs.start_jobs(JobBundle(job, {job.key: job.spec}))
                 case StopWorkerJob(key, drain):
                     self._jobs.stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
+                case FinishWorkerJob(key):
+                    self._jobs.finish_job(key)
                 case SetWorkerRate(key, rate):
                     self._jobs.set_rate(key, rate)
                 case WorkerReply():
@@ -134,10 +138,26 @@ class NodeConnection(asyncio.Protocol):
             shared={},
         )
         self._jobs = RunningJobs(self._host, handle_job, self._send_result)
+        function_threads.before_function.append(self._enter_own_group)
         if setup.outside_plugins:
+            self._enter_own_group()
             self._watch_plugins(setup.outside_plugins)
         self._send(Ready())
         self._on_tick()
+
+    def _enter_own_group(self) -> None:
+        """Prepare for code that may start programs. Without such code, Ctrl-Z should still reach the worker."""
+        self._group = self._group or OwnGroup()
+
+    def _has_leftovers(self) -> bool:
+        if function_threads.abandoned_calls:
+            return True
+        if function_threads.has_cut_call.is_set():
+            function_threads.has_cut_call.clear()
+            if self._group is not None and self._group.has_programs():
+                function_threads.has_cut_call.set()
+                return True
+        return False
 
     def _watch_plugins(self, keys: Iterable[str]) -> None:
         """Prepare for outside plugins, which may block the event loop, and may log from a thread."""
@@ -176,7 +196,7 @@ class NodeConnection(asyncio.Protocol):
         if self._monitor is not None:
             self._monitor.record_tick()
             overdue = self._monitor.list_overdue_calls()
-        self._send(Heartbeat(committing, tuple(running_calls), overdue))
+        self._send(Heartbeat(committing, tuple(function_threads.running_calls), overdue, self._has_leftovers()))
         if counts := self._counters.take_counts():
             self._send(PluginCounted(counts))
         asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)

@@ -43,6 +43,7 @@ from node.core.protocol.jobs import (
 )
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
+from node.execution.workers.retirement import retire_workers
 from node.execution.workers.watchdog import (
     MAX_STEP,
     KillReason,
@@ -175,6 +176,14 @@ class WorkerPool:
             if worker.has_job(key):
                 worker.stop_job(key, drain=drain)
 
+    def finish_job(self, key: JobKey) -> None:
+        """Drain the job as soon as its open requests and function calls have ended. Unknown keys are ignored."""
+        if job := self._dequeue_job(key):
+            self._owner.emit(build_unstarted_report(job))
+        for worker in self._workers:
+            if worker.has_job(key):
+                worker.finish_job(key)
+
     def set_rate(self, key: JobKey, rate: float) -> None:
         for queue in self._queues.values():
             if key in queue.jobs:
@@ -197,6 +206,7 @@ class WorkerPool:
             self.cpu_seconds += worker.check_health(elapsed)
             self._count_down_probation(worker, elapsed)
         self._enforce_memory_limits()
+        retire_workers(self.list_live_workers(), now)
         self._stop_idle_workers(now)
         self.suspects.drop_expired_incidents(now)
         self._interrupted = {key: last for key, last in self._interrupted.items() if now - last[2] < 86_400}
@@ -223,11 +233,13 @@ class WorkerPool:
         return [worker for worker in self.list_live_workers() if _can_take_job(worker, tenant, scopes, suspect)]
 
     def _list_group(self, scopes: Scopes) -> list[Worker]:
-        """Return the workers with these memory scopes that count against the pool's size: all that are not `parked`."""
-        return [worker for worker in self._workers if worker.scopes == scopes and not worker.parked]
+        """Return the workers with these memory scopes that count against the pool's size."""
+        placed = (worker for worker in self._workers if not worker.parked and worker.retired_at is None)
+        return [worker for worker in placed if worker.scopes == scopes]
 
     def _list_parked_workers(self, scopes: Scopes) -> list[Worker]:
-        return [worker for worker in self.list_live_workers() if worker.scopes == scopes and worker.parked]
+        parked = (worker for worker in self.list_live_workers() if worker.parked and worker.retired_at is None)
+        return [worker for worker in parked if worker.scopes == scopes]
 
     def _count_workers(self, scopes: Scopes) -> Counter[str]:
         """Count the busy workers of each tenant, among those with these memory scopes."""
@@ -460,7 +472,8 @@ class WorkerPool:
     def on_exit(self, worker: Worker, verdict: KillReason) -> None:
         tasks = worker.tasks
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
-        if verdict.fault in ("crash", "hang", "memory"):
+        # A task whose call outlasts each retirement must get a worker to itself, or it would never end.
+        if verdict.fault in ("crash", "hang", "memory", "retired"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
         if verdict.fault == "crash" and worker.running_targets:
             from node.execution.workers.crashed_targets import CrashedTargets  # few commands need it
@@ -520,7 +533,7 @@ def _select_plugin_scopes(scopes: Scopes) -> Scopes:
 def _can_take_job(worker: Worker, tenant: str, scopes: Scopes, suspect: str) -> bool:
     if (worker.tenant, worker.scopes) != (tenant, scopes):
         return False
-    if worker.draining or worker.unresponsive or worker.parked:
+    if worker.draining or worker.unresponsive or worker.parked or worker.retired_at is not None:
         return False
     return worker.reserved_for == suspect or not worker.load  # a suspect shares a worker only with its own jobs
 

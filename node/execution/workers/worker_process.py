@@ -16,6 +16,7 @@ import msgspec
 import psutil
 
 from collect_node.platform.loops import connect_socket
+from collect_node.platform.process_groups import clear_group
 from collect_node.platform.processes import ChildProcess
 from node.base.calls import Ask
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, ProgressReport
@@ -25,6 +26,8 @@ from node.execution.jobs.bundle import BundleProgress
 from node.execution.workers.spawning import spawn_worker
 from node.execution.workers.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
 from node.execution.workers.worker_protocol import (
+    CallsEnded,
+    FinishWorkerJob,
     FrameDecoder,
     Heartbeat,
     JobReported,
@@ -145,6 +148,9 @@ class Worker(asyncio.Protocol):
         self.reserved_for = ""
         """The task that has this worker to itself for another `probation` seconds, because it is a suspect; or ""."""
         self.probation = 0.0
+        self.has_leftovers = False
+        self.retired_at: float | None = None
+        """When the worker has stopped taking jobs, because it `has_leftovers`; see `retirement`."""
 
         self.memory = 0
         """Bytes of memory that the worker did not share with other processes at the last check."""
@@ -176,6 +182,11 @@ class Worker(asyncio.Protocol):
         return key in self.jobs or any(key in bundle.jobs for bundle in self.bundles.values())
 
     @property
+    def holds_snapshot(self) -> bool:
+        now = asyncio.get_running_loop().time()
+        return any(now - held_at < HOLD_TIMEOUT for held_at in self.held_runs.values())
+
+    @property
     def unresponsive(self) -> bool:
         return self.ready and not self.watchdog.responsive
 
@@ -196,6 +207,10 @@ class Worker(asyncio.Protocol):
         """Tell the job to stop. If it does not, the worker is killed."""
         self.watchdog.expect_stop(key)
         self.send(StopWorkerJob(key, drain))
+
+    def finish_job(self, key: JobKey) -> None:
+        """Drain the job as soon as its open requests and function calls have ended."""
+        self.send(FinishWorkerJob(key))
 
     def send(self, message: Message) -> None:
         """Send the message together with the others of this round of the event loop. Each write wakes the worker."""
@@ -251,7 +266,7 @@ class Worker(asyncio.Protocol):
         if self._disconnected:
             self._transport.abort()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # noqa: C901 -- one case for each message
         if self._disconnected:
             return
 
@@ -264,8 +279,11 @@ class Worker(asyncio.Protocol):
                 case Ready():
                     self.turn_began = asyncio.get_running_loop().time()
                     self.ready = True
-                case Heartbeat(committing, calls, overdue):
+                case Heartbeat(committing, calls, overdue, has_leftovers):
                     self.watchdog.record_heartbeat(committing, calls, overdue)
+                    self.has_leftovers = has_leftovers
+                case CallsEnded(key) if self.has_job(key):
+                    self.watchdog.expect_stop(key)
                 case LoopBlocked(description):
                     self._on_loop_blocked(description)
                 case PluginLogged(event, fields):
@@ -342,6 +360,8 @@ def _reap_process(process: ChildProcess, *, kill_at_once: bool) -> int:
     except subprocess.TimeoutExpired:
         process.kill()
         return process.wait()
+    finally:
+        clear_group(process.pid)
 
 
 def _describe_exit(status: int) -> str:

@@ -1,8 +1,9 @@
 """The messages between a node and its worker processes: MessagePack frames over a socket pair.
 
-    node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, SetWorkerRate, WorkerReply
+    node -> worker    WorkerSetup (first, once), StartJob, StartBundle, StopWorkerJob, FinishWorkerJob, SetWorkerRate,
+                      WorkerReply
     worker -> node    Ready, Heartbeat, JobReported, BundleProgress, PluginLogged, PluginCounted, TargetCounted,
-                      LoopBlocked, WorkerCall
+                      LoopBlocked, CallsEnded, WorkerCall
 
 A frame is its length (4 bytes, big-endian) followed by one message. Both ends run the same program and the
 socket is private. So a frame that does not decode is a bug, and the error is raised.
@@ -69,12 +70,14 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
         committing: The jobs that must stop, but are still saving their work.
         calls: The serial numbers of the calls of Python functions that are in progress.
         overdue: The calls of plain methods that have outlasted a stop or a timeout.
+        has_leftovers: Whether a function may have left a thread or a program behind; see `retirement`.
 
     """
 
     committing: list[JobKey]
     calls: tuple[int, ...] = ()
     overdue: list[OverdueCall] = []
+    has_leftovers: bool = False
 
 
 class LoopBlocked(msgspec.Struct, frozen=True, array_like=True, tag=25):
@@ -101,6 +104,18 @@ class StopWorkerJob(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     key: JobKey
     drain: bool
+
+
+class FinishWorkerJob(msgspec.Struct, frozen=True, array_like=True, tag=26):
+    """Let a job begin no further request or function call. Answered by CallsEnded, or by the job's last report."""
+
+    key: JobKey
+
+
+class CallsEnded(msgspec.Struct, frozen=True, array_like=True, tag=27):
+    """A job that must finish has no open call any more, and now drains. It is not answered."""
+
+    key: JobKey
 
 
 class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
@@ -172,6 +187,8 @@ Message = (
     | BundleProgress
     | StartJob
     | StopWorkerJob
+    | FinishWorkerJob
+    | CallsEnded
     | SetWorkerRate
     | JobReported
     | PluginLogged

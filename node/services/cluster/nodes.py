@@ -78,7 +78,10 @@ class DrainControl:
 
     def _set_core_draining(self, *, draining: bool) -> None:
         self._core.copies.draining = draining
-        self._core.executor.set_paused(paused=draining)
+        if draining:
+            self._core.executor.finish_jobs()
+        else:
+            self._core.executor.set_paused(paused=False)
         self._done = False
 
     def _is_only_node(self) -> bool:

@@ -18,7 +18,7 @@ from gossip.versions import PROTOCOL
 from node.core import user_facts
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
-from node.core.protocol.effects import Notice, RunJobs, SavePromises, SetRate, StopJob
+from node.core.protocol.effects import FinishJob, Notice, RunJobs, SavePromises, SetRate, StopJob
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.messages import NodeInfo
 from node.core.protocol.wire import WireReport, unpack_report
@@ -76,6 +76,7 @@ class CoreHarness:
         self.started: list[Job] = []
         self.bundles: list[JobBundle] = []
         self.stops: list[tuple[JobKey, bool]] = []
+        self.finishes: list[JobKey] = []
         self.rates: dict[JobKey, float | None] = {}
         """The last rate that the runner was told for each job."""
         self.levels: dict[int, int] = {}
@@ -127,6 +128,8 @@ class CoreHarness:
                 self.rates[key] = rate
             case StopJob(key, drain):
                 self.stops.append((key, drain))
+            case FinishJob(key):
+                self.finishes.append(key)
             case Send(to, message):
                 self.outbox.append((to, message))
             case Resend(to, ranges):

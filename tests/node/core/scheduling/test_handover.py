@@ -4,8 +4,10 @@ import msgspec
 import pytest
 
 from gossip.member import Member
+from node.core.departure import begin_finishing, has_running_jobs
 from node.core.protocol import messages
-from node.core.scheduling.handover import MAX_CLOSING_SECONDS
+from node.core.protocol.jobs import JobKey
+from node.core.scheduling.handover import DEFAULT_CALL_SECONDS, MAX_CLOSING_SECONDS
 from state.merge import merge_live_shards
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.support.takeovers import find_steward, make_mesh
@@ -36,18 +38,27 @@ def set_drained(harnesses: list[CoreHarness], drained: CoreHarness | None) -> No
 
     for harness in harnesses:
         harness.core.copies.draining = harness is drained
-        harness.core.executor.set_paused(paused=harness is drained)
+        if harness is drained:
+            harness.core.executor.finish_jobs()
+        else:
+            harness.core.executor.set_paused(paused=False)
         harness.set_members(*map(build_member, harnesses))
     deliver_messages(*harnesses)
+
+
+def take_stops(harness: CoreHarness) -> set[JobKey]:
+    """Return the running jobs that were asked to commit and stop since the last call."""
+    keys = {*harness.finishes, *(key for key, drain in harness.stops if drain)}
+    harness.stops.clear()
+    harness.finishes.clear()
+    return keys & harness.jobs.keys()
 
 
 def obey_stops(harnesses: list[CoreHarness], seconds: float, *, commit_seconds: float) -> int:
     """Let each job that is asked to stop commit ten more records. Returns the position of the sink."""
     position = 0
     for _ in range(round(seconds / commit_seconds)):
-        stopping = [(harness, harness.jobs[key]) for harness in harnesses for key, drain in harness.stops if drain]
-        for harness in harnesses:
-            harness.stops.clear()
+        stopping = [(harness, harness.jobs[key]) for harness in harnesses for key in take_stops(harness)]
         advance_all(harnesses, commit_seconds)
         assert sum(len(harness.jobs) for harness in harnesses) <= 1, "two nodes read the source at once"
         for harness, job in stopping:
@@ -102,8 +113,9 @@ def test_a_node_without_a_successor_records_its_last_progress_when_it_stops() ->
 def test_a_job_that_does_not_stop_delays_the_handover_only_for_a_while() -> None:
     harnesses, task, steward = start_long_job("solo")
     set_drained(harnesses, steward)
-    advance_all(harnesses, MAX_CLOSING_SECONDS - 1)
+    advance_all(harnesses, DEFAULT_CALL_SECONDS + MAX_CLOSING_SECONDS - 1, pace=1)
     assert find_steward(harnesses, task) is steward
+    assert not any(harness.stops for harness in harnesses), "its open call is cut off"
     advance_all(harnesses, 5.0)
     assert find_steward(harnesses, task) is not steward
 
@@ -114,8 +126,8 @@ def test_a_slot_that_nobody_takes_runs_its_jobs_again() -> None:
     for _ in range(round(MAX_CLOSING_SECONDS) + 8):
         advance_all(harnesses, 1.0, lose=messages.Handover)
         for harness in harnesses:
-            while harness.stops:
-                harness.end_job(harness.jobs[harness.stops.pop()[0]], "stopped", position=10)
+            for key in take_stops(harness):
+                harness.end_job(harness.jobs[key], "stopped", position=10)
     assert find_steward(harnesses, task) is steward
     assert [job.resume for harness in harnesses for job in harness.jobs.values()] == [10]
 
@@ -131,3 +143,38 @@ def test_a_cancelled_drain_opens_the_slot_at_once() -> None:
     advance_all(harnesses, 0.5)
     assert find_steward(harnesses, task) is steward
     assert steward.only_job("solo").resume == 10
+
+
+def test_a_stopping_steward_keeps_its_slot_until_the_small_tasks_have_ended_on_all_nodes() -> None:
+    harnesses = make_mesh("a", "b", "c")
+    tasks = harnesses[0].submit(*[make_spec()] * 300)
+    advance_all(harnesses, 1.0)
+    steward = find_steward(harnesses, tasks[0])
+    running = [(harness, job) for harness in harnesses for job in harness.jobs.values()]
+    assert len({harness for harness, _ in running}) > 1
+
+    begin_finishing(steward.core)
+    advance_all(harnesses, 12.0)
+    assert find_steward(harnesses, tasks[0]) is steward
+    assert sum(len(harness.started) for harness in harnesses) == len(running)
+    assert all(job.key in harness.finishes and not harness.stops for harness, job in running)
+
+    for harness, job in running:
+        harness.end_job(job)
+    advance_all(harnesses, 0.5)
+    assert not has_running_jobs(steward.core)
+    assert find_steward(harnesses, tasks[0]) is not steward
+    started = [job.key for harness in harnesses for job in harness.started]
+    assert len(running) < len(started) == len(set(started))
+
+
+def test_a_pause_stops_a_job_that_is_finishing_at_once() -> None:
+    harness = CoreHarness()
+    harness.set_members()
+    (task,) = harness.submit(make_spec())
+    key = harness.only_job("solo").key
+    harness.core.executor.finish_jobs()
+    harness.flush()
+    assert (harness.finishes, harness.stops) == ([key], [])
+    harness.send_command(task, "pause")
+    assert harness.stops == [(key, True)]

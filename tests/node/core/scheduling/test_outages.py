@@ -6,6 +6,7 @@ import pytest
 
 from node.core.scheduling.circuit_breaker import MIN_STREAK
 from node.core.task_rows import SubmissionRows
+from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.core.scheduling.outages import BAD_LOGIN, REFUSED, SINK_DOWN, Answer, World, fail_with
 
 UNAVAILABLE = fail_with("http-503")
@@ -169,6 +170,47 @@ def test_lone_tasks_fail_at_once() -> None:
         tasks = world.submit(1, batch="")
         world.run(0.5)
         assert world.count_states(tasks) == {"failed": 1}
+
+
+@pytest.mark.parametrize("side", ["source", "sink"])
+def test_a_lone_task_waits_for_the_new_password_of_a_login_that_had_worked(side: str) -> None:
+    world = World()
+    sink = [{"plugin": "s", "password": {"secret": "OTHER"}}]
+    world.submit(1, batch="", sink=sink)
+    world.run(600)
+    world.answer_all(fail_with("credentials", side, retryable=False))
+    tasks = world.submit(1, batch="", sink=sink)
+    assert len(world.run(900)) < 40
+    world.answer_all(None)
+    world.run(35)
+    assert world.count_states(tasks) == {"succeeded": 1}
+
+
+def test_a_lone_task_whose_own_login_is_wrong_fails_while_others_work() -> None:
+    world = World()
+    world.submit(1, batch="")
+    world.run(10)
+    world.answer = lambda request: fail_with("credentials", retryable=False) if request.number else None
+    _, wrong = world.submit(2, batch="")
+    for _ in range(5):
+        world.run(2)
+        world.submit(1, batch="")
+    assert world.count_states([wrong]) == {"failed": 1}
+
+
+@pytest.mark.parametrize(
+    ("method", "attempts", "state"), [("POST", 1, "failed"), ("POST", 2, "running"), ("GET", 1, "running")]
+)
+def test_a_post_with_one_attempt_is_not_sent_again_for_its_sink(
+    method: str, attempts: int, state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness = CoreHarness()
+    harness.set_members()
+    monkeypatch.setattr("node.core.scheduling.retries.sends_requests", lambda _: True)
+    source = {"plugin": "solo", "url": "http://shop/orders", "method": method}
+    (task,) = harness.submit(make_spec(source=source, retry={"attempts": attempts}))
+    harness.end_job(harness.only_job("solo"), "failed", **fail_with("busy", "sink", after=2.0, give_up_after=300.0))
+    assert harness.get_reader(task).get_state()[0] == state
 
 
 def test_an_earlier_lone_failure_does_not_shorten_the_wait() -> None:

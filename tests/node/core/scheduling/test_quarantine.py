@@ -1,4 +1,4 @@
-"""A task that is blamed for three dead workers without progress is paused until a user resumes it."""
+"""A task that is blamed for three dead workers without progress is paused until a user resumes it, or fails."""
 
 from typing import Any
 
@@ -28,7 +28,7 @@ def is_quarantined(harness: CoreHarness, task: str) -> bool:
 def submit_on_single_node(**fields: Any) -> tuple[CoreHarness, str]:
     harness = CoreHarness()
     harness.set_members()
-    return harness, harness.submit(make_spec(**fields))[0]
+    return harness, harness.submit(make_spec(**{"schedule": "every 1m"} | fields))[0]
 
 
 def test_three_crashes_quarantine_a_task_until_it_is_resumed() -> None:
@@ -42,8 +42,19 @@ def test_three_crashes_quarantine_a_task_until_it_is_resumed() -> None:
         assert not harness.jobs
         harness.send_command(task, "resume")
     harness.advance(5)
-    harness.end_job(harness.only_job("solo"))
-    assert harness.run_state(task) == "succeeded"
+    job = harness.only_job("solo")
+    harness.end_job(job)
+    assert harness.run_state(task, job.key.run) == "succeeded"
+
+
+def test_three_crashes_fail_a_one_off_task() -> None:
+    harness, task = submit_on_single_node(schedule=None, retry={"attempts": 10})
+    for _ in range(3):
+        assert harness.run_state(task) != "failed"
+        crash_next_job([harness], task)
+    state, reason, _ = harness.get_reader(task).get_state()
+    assert state == "failed"
+    assert "crashed its worker 3 times without progress; last error: SIGSEGV" in (reason or "")
 
 
 def test_progress_resets_the_count() -> None:
@@ -78,7 +89,7 @@ def test_the_runs_of_a_schedule_count_together_until_one_succeeds() -> None:
 
 def test_the_count_survives_the_steward_and_a_dead_node_does_not_count() -> None:
     harnesses = make_mesh("a", "b", "c")
-    (task,) = harnesses[0].submit(make_spec())
+    (task,) = harnesses[0].submit(make_spec(schedule="every 1m"))
     crash_next_job(harnesses, task)
     crash_next_job(harnesses, task)
     advance_all(harnesses, 5)

@@ -496,6 +496,22 @@ async def test_a_foreign_cancellation_is_not_swallowed(bench: JobHarness, store:
     )  # said when it began
 
 
+@pytest.mark.parametrize("step", ["write", "commit"])
+async def test_a_cancellation_that_a_plugin_raises_is_its_error(
+    bench: JobHarness, store: StoreFactory, step: str
+) -> None:
+    def cancel(name: str, _batch: object) -> None:
+        if name == step:
+            raise asyncio.CancelledError
+
+    sink, stored = store()
+    stored.before = cancel
+    await bench.run(job({"total": 9}, sink))
+    assert bench.reports[-1].state == "failed"
+    assert "sink" in bench.reports[-1].error
+    assert "although the task was not stopped" in bench.reports[-1].error
+
+
 async def start_job(job_run: JobRun) -> asyncio.Task[None]:
     running = asyncio.create_task(job_run.run(handle_job))
     for _ in range(5):
