@@ -7,6 +7,7 @@
     archive_index  the tables by which SQLite finds and counts these submissions
     durable    replaces small files atomically
     cipher     encrypts records and rows
+    masked_letters  finds the records and rows that are always encrypted
     check      finds damage in the log and the archive, and repairs the archive
 
 It may import what `state` may import, cryptography, and the standard library.

@@ -31,6 +31,7 @@ from state.snapshot import BadSnapshot, StoredFact, decode_snapshot
 from state.storage.archive_index import ALL_SLOTS, NO_TASKS, RowSearch, ensure_index, index_row
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.log import UnreadableStorage
+from state.storage.masked_letters import row_has_masked_values, snapshot_has_masked_values
 
 VERSION = 1
 ENCRYPTED_VERSION = 2
@@ -325,7 +326,7 @@ class Archive:
         try:
             self._writer.execute("begin immediate")
             for slot, data in snapshots.items():
-                self._put_snapshot(slot, self._cipher.encrypt(data))
+                self._put_snapshot(slot, self._cipher.encrypt(data, snapshot_has_masked_values))
             for (slot, submission), staged in rows.items():
                 self._write_staged_row(slot, submission, staged)
             self._writer.execute("commit")
@@ -348,7 +349,9 @@ class Archive:
             self._writer.execute("delete from archived where slot = ? and batch = ?", (slot, submission))
             index_row(self._writer, slot, submission, None)
         else:
-            self._put_row(slot, msgspec.structs.replace(row, data=self._cipher.encrypt(row.data)))
+            self._put_row(
+                slot, msgspec.structs.replace(row, data=self._cipher.encrypt(row.data, row_has_masked_values))
+            )
             index_row(self._writer, slot, submission, row)
             self._put_heads(slot, submission, staged.heads)
 
@@ -377,11 +380,11 @@ class Archive:
             self._writer.execute("begin immediate")
             for slot, data, checksum in self._reader.execute(f"select {SNAPSHOT_COLUMNS}"):
                 if checksum == checksum_snapshot(slot, data):
-                    self._put_snapshot(slot, reencrypt(data))
+                    self._put_snapshot(slot, reencrypt(data, snapshot_has_masked_values))
             for slot, *columns, checksum in self._reader.execute(f"select slot, {ROW_COLUMNS}"):
                 with contextlib.suppress(CorruptData):
                     verify_checksum(checksum, checksum_row(slot, row := columns_to_row(columns)))
-                    self._put_row(slot, msgspec.structs.replace(row, data=reencrypt(row.data)))
+                    self._put_row(slot, msgspec.structs.replace(row, data=reencrypt(row.data, row_has_masked_values)))
             self._writer.execute("delete from unindexed")  # the headers and facts are the same
             self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED_VERSION}")
             for statement in ("commit", "vacuum", "pragma wal_checkpoint(truncate)"):

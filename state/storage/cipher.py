@@ -11,7 +11,7 @@ nonce counts its values. That also holds for a write that is repeated, and for a
 import hmac
 import itertools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,9 @@ _SALT = slice(6, 22)
 _NONCE = slice(18, 30)
 _HEAD = 30
 
+SensitivityCheck = Callable[[bytes], bool]
+"""Tells whether a value must always be encrypted. It raises ValueError if it cannot read the value."""
+
 
 class Undecryptable(ValueError):
     """The key of a value is not known, or the value was changed."""
@@ -34,7 +37,7 @@ class Cipher:
 
     Args:
         keys: Random keys of at least 32 bytes. Any of them can decrypt, and the last one encrypts.
-        plain: Whether to write values unencrypted, although there are keys.
+        plain: Whether to write values unencrypted, although there are keys. Sensitive values are still encrypted.
 
     """
 
@@ -42,11 +45,12 @@ class Cipher:
         self.keys = tuple(keys)
         self.plain = plain or not keys
         self._by_id = {_derive_key_id(key): key for key in keys}
-        self._prefix = b"" if self.plain else MAGIC + _derive_key_id(keys[-1]) + os.urandom(16)
+        self._prefix = MAGIC + _derive_key_id(keys[-1]) + os.urandom(16) if keys else b""
         self._counter = itertools.count()
 
-    def encrypt(self, data: bytes) -> bytes:
-        if self.plain:
+    def encrypt(self, data: bytes, is_sensitive: SensitivityCheck | None = None) -> bytes:
+        """Return the value as it is to be stored. A `plain` cipher encrypts it only if `is_sensitive` says so."""
+        if self.plain and not (self.keys and is_sensitive and _check_sensitivity(data, is_sensitive)):
             return data
         head = self._prefix + next(self._counter).to_bytes(8)
         return head + _derive_aead(self.keys[-1], head[_SALT]).encrypt(head[_NONCE], data, head)
@@ -64,12 +68,19 @@ class Cipher:
         except (InvalidTag, ValueError):
             raise Undecryptable("it was changed after it was encrypted") from None
 
-    def reencrypt(self, data: bytes) -> bytes:
+    def reencrypt(self, data: bytes, is_sensitive: SensitivityCheck | None = None) -> bytes:
         """Return the value as this cipher would write it. If it cannot be decrypted, it stays as it is."""
         try:
-            return self.encrypt(self.decrypt(data))
+            return self.encrypt(self.decrypt(data), is_sensitive)
         except Undecryptable:
             return data
+
+
+def _check_sensitivity(data: bytes, is_sensitive: SensitivityCheck) -> bool:
+    try:
+        return is_sensitive(data)
+    except ValueError:  # it may hold anything, and must still be stored
+        return True
 
 
 def is_encrypted(data: bytes) -> bool:

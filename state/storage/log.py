@@ -30,6 +30,7 @@ from collect_node.platform.files import open_descriptor, path_exists, read_at, s
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.durable import replace_file
 from state.storage.log_files import find_missing_files, list_log_files, shrink_manifest, write_manifest
+from state.storage.masked_letters import envelope_has_masked_values
 
 MAGIC = b"CMLOG\x00"
 VERSION = 2
@@ -182,7 +183,10 @@ def rewrite_log(folder: Path, cipher: Cipher) -> None:
         done = 0
         while True:
             for offset, kind, payload in scan.iter_records():
-                parts += scan.data[done:offset], frame_record(payload and cipher.reencrypt(payload), kind)
+                parts += (
+                    scan.data[done:offset],
+                    frame_record(payload and cipher.reencrypt(payload, envelope_has_masked_values), kind),
+                )
                 done = offset + _RECORD.size + len(payload)
             if (next_offset := scan.find_next_record(scan.end)) is None:
                 break
@@ -357,7 +361,7 @@ class Log:
         offset = self._size
         parts = []
         for payload in payloads:
-            part = frame_record(self._cipher.encrypt(payload))
+            part = frame_record(self._cipher.encrypt(payload, envelope_has_masked_values))
             locations.append(LogLocation(self._number, offset))
             offset += len(part)
             parts.append(part)
