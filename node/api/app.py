@@ -14,7 +14,7 @@ from collect_node.schema.tasks import Problem
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import CONTEXT, RECEIVED_AT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
-from node.api.response import ENCODER, PROBLEM, EarlyResponse
+from node.api.response import ENCODER, PROBLEM, EarlyResponse, mask_for_viewer
 from node.api.route import ROUTES, Route
 from node.base.problems import Refused, build_problem
 
@@ -34,7 +34,10 @@ ResponseHook = Callable[[web.Request, web.StreamResponse], None]
 def build_middleware(
     limits: ConnectionLimits, guards: Sequence[Guard], response_hooks: Sequence[ResponseHook]
 ) -> Middleware:
-    """Build the only middleware. It runs the guards, turns errors into problems, and calls the response hooks."""
+    """Build the only middleware. It runs the guards, turns errors into problems, and calls the response hooks.
+
+    It also masks every answer to a viewer, so that no route can forget it.
+    """
 
     @web.middleware
     async def handle_request(request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -49,6 +52,8 @@ def build_middleware(
             response = build_error_response(request, error)
         finally:
             limits.busy.discard(connection)
+        if isinstance(response, web.Response) and isinstance(response.body, bytes):
+            response.body = mask_for_viewer(request, response.body, response.content_type)
         for hook in response_hooks:
             hook(request, response)
         return response

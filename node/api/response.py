@@ -4,13 +4,15 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Iterable, Iterator
+from decimal import Decimal
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import web
 
 from collect_node.schema.tasks import Task
-from node.api.context import get_request_id
+from node.api.context import get_caller, get_request_id
+from plugins.shared.options.url_masks import mask_document
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +27,8 @@ PROBLEM = "application/problem+json"
 
 ENCODER = msgspec.json.Encoder()
 DISCONNECT_CHECK_INTERVAL = 0.1
+_EXACT_DECODER = msgspec.json.Decoder(float_hook=Decimal)
+_EXACT_ENCODER = msgspec.json.Encoder(decimal_format="number")
 
 
 class Reply(NamedTuple, Generic[T]):
@@ -63,17 +67,31 @@ def respond_list(request: web.Request, items: Iterable[Any]) -> web.Response:
     return respond_json(list(items))
 
 
+def mask_for_viewer(request: web.Request, body: bytes, media: str) -> bytes:
+    """Return the body of an answer as the caller may see it. A viewer gets no credentials of URLs in any JSON."""
+    if get_caller(request).role != "viewer" or not body:
+        return body
+    if media == NDJSON:
+        return _EXACT_ENCODER.encode_lines(mask_document(_EXACT_DECODER.decode_lines(body)))
+    if media in (JSON, PROBLEM):
+        return _EXACT_ENCODER.encode(mask_document(_EXACT_DECODER.decode(body)))
+    return body
+
+
 async def respond_stream(request: web.Request, chunks: AsyncIterator[bytes], media: str) -> web.StreamResponse:
-    """Wait for the first chunk before sending the headers, so that a refusal can still be returned as a problem."""
+    """Wait for the first chunk before sending the headers, so that a refusal can still be returned as a problem.
+
+    Each chunk of NDJSON must consist of whole lines.
+    """
     first = await anext(chunks, b"")
     if request.method == "HEAD":
         return web.Response(content_type=media)
     response = web.StreamResponse(headers={"Content-Type": media})
     await response.prepare(request)
     try:
-        await response.write(first)
+        await response.write(mask_for_viewer(request, first, media))
         async for chunk in chunks:
-            await response.write(chunk)
+            await response.write(mask_for_viewer(request, chunk, media))
         await response.write_eof()
     except Exception:
         if request.transport is not None and not request.transport.is_closing():  # otherwise the reader has left

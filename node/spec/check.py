@@ -46,7 +46,12 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.base.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
-from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
+from node.spec.credentials import (
+    refuse_crawl_credentials,
+    refuse_masked_values,
+    refuse_sign_in_credentials,
+    refuse_url_credentials,
+)
 from node.spec.defaults import choose_defaults
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
 from node.spec.due import Place
@@ -54,7 +59,7 @@ from node.spec.effective import contains_placeholder, deletes_rows
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
-from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
+from node.spec.problems import MASK, InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.proxies import check_proxies
 from node.spec.rules import (
     check_placement,
@@ -251,7 +256,10 @@ class SpecChecker:
         placed = self._check_own_placement(sample, source, "/source", problems)
         spec = msgspec.structs.replace(sample, source=source)
         _check_source(spec, self.get_plugin_checker(spec), problems, placed=placed)
-        return not (problems.items or problems.hints) and len(encode_spec(spec)) <= MAX_BYTES
+        data = encode_spec(spec)
+        if MASK.encode() in data:
+            refuse_masked_values(spec, problems)
+        return not (problems.items or problems.hints) and len(data) <= MAX_BYTES
 
     def check_line(self, line: bytes) -> CheckedSpec:
         """Check a task given as JSON text. Raises InvalidSpec with every error."""
@@ -385,6 +393,9 @@ class SpecChecker:
             if problems.has_error_at("/targets"):
                 problems.raise_if_invalid()
             target_rules.refuse_stray_placeholders(spec, problems)
+
+        if MASK.encode() in data:
+            refuse_masked_values(spec, problems)
 
         if spec.source is NO_SOURCE:
             check_task_of_steps(spec, self.plugins.context, problems)

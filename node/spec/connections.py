@@ -590,6 +590,9 @@ def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -
                 name, "cannot be used with connection", remedy="remove it, and set it on the connection"
             )
 
+    if _is_secret_reference(table.get(option)):
+        raise InvalidOption(option, "cannot be a secret with connection", remedy="remove one of the two")
+
     bound = _move_addresses(table, option, info)
     if (scheme := addresses.get_scheme(info.url)) in addresses.DATABASE_FILES:
         bound.pop("engine", None)

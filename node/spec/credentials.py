@@ -1,4 +1,4 @@
-"""Finds credentials that a task holds as plain text. Everybody who may read the task can read them."""
+"""Finds credentials that a task holds as plain text. Whoever may export the task can read them."""
 
 import re
 from collections.abc import Iterator
@@ -9,8 +9,9 @@ import msgspec
 
 from collect_node._plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.spec.problems import SpecProblems
+from node.spec.problems import MASK, SpecProblems, escape_pointer
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
+from plugins.shared.options.url_masks import find_masks
 
 MIN_KEY_LENGTH = 16
 """The length from which the parameter `key` of a web page counts as a credential, not as an id or a search term."""
@@ -61,6 +62,16 @@ def list_credential_warnings(spec: TaskSpec) -> list[str]:
         if tables
         for location, remedy in _find_credentials(tables, name)
     ]
+
+
+def refuse_masked_values(spec: TaskSpec, problems: SpecProblems) -> None:
+    """Report each value of a task that was masked when the task was shown to a viewer."""
+    for path in dict.fromkeys(find_masks(msgspec.to_builtins(spec))):
+        problems.add(
+            "".join(f"/{escape_pointer(key)}" for key in path),
+            f"has {MASK} in place of a credential, as in a task that a viewer has exported",
+            remedy="write the real value, or export the task with the role operator",
+        )
 
 
 def has_url_password(url: object) -> bool:

@@ -13,6 +13,7 @@ from node.base.systems import load_systems
 from node.spec.masks import hides_values
 from plugins.catalog.traits import TRAITS
 from plugins.shared.options.credential_names import rate_credential
+from plugins.shared.options.url_masks import WEBHOOK_PLUGIN, mask_url_credentials, mask_webhook_url
 from plugins.shared.tables.names import ALL_SCHEMAS
 
 _PLUGIN_TITLES = {
@@ -77,7 +78,10 @@ def add_endpoints(task: Task) -> None:
 
 
 def describe_sink(table: Mapping[str, Any]) -> TaskEndpoint:
-    """Describe a sink, with its schema before the name of its table."""
+    """Describe a sink, with its schema before the name of its table. The path of a webhook is masked."""
+    if table["plugin"] == WEBHOOK_PLUGIN and isinstance(table.get("url"), str):
+        return describe_endpoint({**table, "url": mask_webhook_url(table["url"])})
+
     schema = table.get("schema") or ALL_SCHEMAS
     name = table.get("table") or STREAM_PLACEHOLDER
     if schema == ALL_SCHEMAS or name == STREAM_PLACEHOLDER:
@@ -142,6 +146,6 @@ def _format_names(value: object, noun: str) -> str:
 
 def _shorten_url(text: str) -> str:
     if (url := _URL.match(text)) is None:
-        return text
+        return mask_url_credentials(text)
     is_store = url["scheme"] in ("s3", "gs", "az", "sftp")
     return f"{url['scheme']}://{url['place']}" if is_store else url["place"].rstrip("/")

@@ -1,8 +1,8 @@
 """Separates the plain values of an API request from the rest of its source.
 
-A plain value is a path, a query, or a value in `params` or `body` without a placeholder or a secret. No check of a task
-depends on such values. So tasks that differ only in them are checked once, by the node that takes their submit and by
-the worker that runs them.
+A plain value is a path, a query, or a value in `params` or `body` without a placeholder, a secret or a mask. No check
+of a task depends on such values. So tasks that differ only in them are checked once, by the node that takes their
+submit and by the worker that runs them.
 """
 
 import re
@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.schema.spec import PluginTable
 from node.spec.credentials import list_url_credentials
+from node.spec.problems import MASK
 
 _PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
 """The start of a URL, and a path and query without placeholders and escapes."""
@@ -58,4 +59,4 @@ def split_request(source: PluginTable) -> PlainRequest | None:
 
 
 def _is_plain_value(value: object) -> bool:
-    return type(value) in _PLAIN_TYPES or (type(value) is str and "{" not in value)
+    return type(value) in _PLAIN_TYPES or (type(value) is str and "{" not in value and MASK not in value)

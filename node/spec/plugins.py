@@ -354,6 +354,9 @@ class PluginChecker:
                     remedy=f"store it on the nodes: collect secrets set {name}{binding}",
                 )
 
+        if isinstance(given.get("url"), dict):
+            return  # the host is in a secret, so only the job can compare it with those of bound secrets
+
         # A bound secret may be sent only to the hosts that it names.
         for name, allowed in self.context.bindings:
             reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None

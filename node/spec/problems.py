@@ -11,7 +11,7 @@ from typing import Any
 
 from collect_node.schema.tasks import ProblemItem
 from node.base.problems import MAX_ERRORS, build_validation_error
-from plugins.shared.options.credential_names import Certainty, rate_credential
+from plugins.shared.options.url_masks import mask_url_credentials
 
 MASK = "***"
 IGNORED_OPTION = "ignored"
@@ -20,7 +20,6 @@ MAX_SHOWN_LENGTH = 200
 """The most characters of a wrong value that an error repeats."""
 
 _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
-_PARAMETER = re.compile(r"(?<=[?&;])([\w.$-]{1,64})=([^&;#\s]+)")
 
 
 class InvalidSpec(Exception):
@@ -45,14 +44,9 @@ def suggest_closest_word(word: str, words: Iterable[str], otherwise: str) -> str
 def redact_value(value: Any) -> Any:
     """Prepare a value for an error message: shorten it, and mask the credentials in a URL."""
     if isinstance(value, str):
-        masked = _PARAMETER.sub(_mask_parameter, _USERINFO.sub(MASK, value)) if "://" in value else value
+        masked = mask_url_credentials(_USERINFO.sub(MASK, value))
         return masked if len(masked) <= MAX_SHOWN_LENGTH else masked[:MAX_SHOWN_LENGTH] + "…"
     return value if isinstance(value, int | float) else None
-
-
-def _mask_parameter(match: re.Match[str]) -> str:
-    name, value = match.groups()
-    return f"{name}={MASK}" if rate_credential(name, value, in_request=True) >= Certainty.LIKELY else match[0]
 
 
 def escape_pointer(token: str) -> str:

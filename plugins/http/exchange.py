@@ -12,6 +12,7 @@ from plugins.http.connector import ProxyConnector
 from plugins.http.request import HttpRequest
 from plugins.http.timer import request_timer
 from plugins.shared.network.net import explain_connection_error
+from plugins.shared.options.url_masks import mask_url_paths
 
 Result = TypeVar("Result")
 
@@ -64,5 +65,5 @@ def explain_exchange_error(error: Exception, session: aiohttp.ClientSession, req
         route = f" through {session.connector.proxy}" if isinstance(session.connector, ProxyConnector) else ""
         return Retryable(f"{request}: no answer within {request.timeout:g} s{route}", code="timeout")
     if isinstance(error, aiohttp.InvalidURL):
-        return Permanent(f"{request}: {error} is not a URL; correct the option url", code="url")
+        return Permanent(f"{request}: {mask_url_paths(str(error))} is not a URL; correct the option url", code="url")
     return explain_connection_error(str(request), error)

@@ -12,7 +12,7 @@ from yarl import URL
 from collect_node._plugin.context import SecretHosts
 from collect_node._plugin.hosts import is_allowed_host, normalize_host
 from collect_node.plugin import Permanent
-from plugins.http.request import HttpRequest, describe_url
+from plugins.http.request import HttpRequest
 from plugins.http.urls import is_same_origin, resolve_link
 from plugins.shared.options.masking import mask_text
 
@@ -49,7 +49,9 @@ def build_redirect(
     target = _resolve_location(request.url, location)
 
     def build_refusal(problem: str) -> Permanent:
-        return Permanent(f"{request}: redirect to {describe_url(target)} {problem}; {_REMEDY}", code="redirects")
+        return Permanent(
+            f"{request}: redirect to {request.describe_target(target)} {problem}; {_REMEDY}", code="redirects"
+        )
 
     drops_tls = (request.url.scheme, target.scheme) == ("https", "http")
     if target.scheme not in ("http", "https") or (drops_tls and not as_browser):

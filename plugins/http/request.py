@@ -11,12 +11,15 @@ from yarl import URL
 from plugins.http.body import BodyFormat
 from plugins.shared.options.credential_names import Certainty, rate_credential
 from plugins.shared.options.masking import MIN_LENGTH_IN_DATA, mask_text
+from plugins.shared.options.url_masks import mask_webhook_url
 
 DEFAULT_MAX_BYTES = 16 << 20
 MAX_PARAMS_CHARS = 100
 """A longer list of parameters would push the remedy out of an error message."""
 
 _COOKIE_VALUE = re.compile(r"=([^;\s]+)")
+_TOKEN_IN_PATH = re.compile(r"[^/]{16,}|(?=[^/]*\d)[^/]{8,}")
+"""A segment of a path that is too long for a word, or has a digit. A server may quote it without the rest."""
 _COUNT = re.compile(r"[0-9]{1,9}")
 
 
@@ -35,6 +38,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     each part of the response instead. `encoding`: the encoding of the response, if the task states it.
 
     For error messages, `page` is the number of the page, and `counters` are the parameters whose numbers may be shown.
+    `hides_path`: the path may be a token, as that of a webhook, so no message shows it.
     """
 
     method: str
@@ -50,6 +54,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     cache: float | None = None
     page: int | None = None
     counters: frozenset[str] = frozenset()
+    hides_path: bool = False
 
     def __str__(self) -> str:
         details = []
@@ -58,8 +63,12 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
         if params := self._describe_params():
             details.append(f"parameters: {params}")
 
-        line = f"{self.method} {describe_url(self.url)}"
+        line = f"{self.method} {self.describe_target(self.url)}"
         return f"{line} ({', '.join(details)})" if details else line
+
+    def describe_target(self, url: URL) -> str:
+        """Describe the URL of this request, or one to which it is redirected."""
+        return mask_webhook_url(describe_url(url)) if self.hides_path else describe_url(url)
 
     def _describe_params(self) -> str:
         """Name the parameters. Any value but a page number or an offset may be a credential or a masked cursor."""
@@ -79,4 +88,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
             if rate_credential(name, value, in_request=True) >= Certainty.POSSIBLE
             for word in (*value.split(), *_COOKIE_VALUE.findall(value))
         )
-        return mask_text(text, frozenset(word for word in words if len(word) >= MIN_LENGTH_IN_DATA))
+        values = {word for word in words if len(word) >= MIN_LENGTH_IN_DATA}
+        if self.hides_path and self.url.path != "/":
+            values.update([self.url.path], _TOKEN_IN_PATH.findall(self.url.path))
+        return mask_text(text, frozenset(values))

@@ -53,13 +53,17 @@ from plugins.http.sign_in import Auth
 from plugins.http.template import find_misspelling, find_placeholders, render_template
 from plugins.http.urls import add_params, parse_url
 from plugins.shared.network.refusals import is_refusal
+from plugins.shared.options.decoding import SecretName
 
 REJECTION_STATUSES = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
 
 
 class WebhookOptions(PluginOptions, kw_only=True):
-    url: Annotated[str, about("Where to post the rows.", "https://example.org/hooks/orders")]
+    url: Annotated[
+        MaybeSecret,
+        about("Where to post the rows. Use a secret if it contains a token.", "https://example.org/hooks/orders"),
+    ]
     headers: Annotated[dict[str, MaybeSecret], about("Headers.", {"X-Team": "data"})] = {}
     params: Annotated[
         dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "HOOK_TOKEN"}})
@@ -85,7 +89,8 @@ class WebhookOptions(PluginOptions, kw_only=True):
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
 
     def __post_init__(self) -> None:
-        check_url_template(self.url, is_sink=True)
+        if not isinstance(self.url, SecretName):
+            check_url_template(self.url, is_sink=True)
         check_headers(self.headers)
         if self.batch_size < 1:
             raise InvalidOption("batch_size", "is not positive", allowed="1 or more")
@@ -116,6 +121,11 @@ class WebhookSink(AppendSink[WebhookOptions]):
     template_options = frozenset({"url"})
     needs_commit = True
     """Asks for a commit after each batch."""
+
+    @classmethod
+    def list_hosts(cls, options: WebhookOptions) -> list[str]:
+        """Leave out a URL of which only the name of its secret is known."""
+        return [address for address in super().list_hosts(options) if not isinstance(address, SecretName)]
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -150,6 +160,7 @@ class WebhookSink(AppendSink[WebhookOptions]):
                 | ({} if credentials is None else dict(credentials.headers)),
                 body=body,
                 timeout=options.timeout,
+                hides_path=True,
             ),
             self._check_response,
         )

@@ -419,7 +419,7 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
             "path 's3://files/b*.csv': no such file; check the path",
         ),
         ("api", "source http", {}, "GET http://{host}/none: 404 Not Found; check the URL; if this means …"),
-        ("api", "sink http", {}, "POST http://{host}/none: 404 Not Found; check the URL"),
+        ("api", "sink http", {}, "POST http://{host}/***: 404 Not Found; check the URL"),
         ("url", "source csv", {}, "GET http://{host}/none: 404 Not Found; check the URL"),
         ("file", "source csv", {}, "path 'none.csv': no such file; check the path"),
         ("file", "source sql", {}, "none.db: no such file; check the path and the root"),

@@ -11,6 +11,8 @@ PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "
 API = {"plugin": "http", "url": "http://127.0.0.1:9/"}
 BUCKET = {"plugin": "csv", "path": "s3://shop/orders.csv", "s3": {"endpoint": "http://127.0.0.1:9"}}
 PATH_STYLE = BUCKET | {"s3": BUCKET["s3"] | {"addressing_style": "path"}}
+URL_SECRET = "HOOK_URL"
+"""The name of a secret that the mesh must have."""
 
 
 class NewFeature(NamedTuple):
@@ -23,6 +25,7 @@ class NewFeature(NamedTuple):
 NEW_FEATURES = [
     NewFeature("/source/s3/addressing_style", {"source": PATH_STYLE}),
     NewFeature("/sink/s3/addressing_style", {"sink": PATH_STYLE}),
+    NewFeature("/sink/url", {"sink": {"plugin": "http", "url": {"secret": URL_SECRET}}}),
     NewFeature("/expect/dismiss", {"expect": {"dismiss": "missing-pages"}}),
 ]
 OLD_FEATURES = [

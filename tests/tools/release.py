@@ -34,7 +34,7 @@ from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog, wait_for_limits
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import API, NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
+from tests.scenarios.new_features import API, NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, URL_SECRET
 from tests.scenarios.versions import build_later_version
 from tests.scenarios.worker_kills import HOLD, HOLD_COMMITS
 from tests.tools.wheel import SOURCE, run_command
@@ -298,6 +298,7 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
         await submit_task(a, PLAIN_TASK | {"name": f"old-{number}"} | settings)
     async with a.open_client() as client:
         await client.submit(PLAIN_TASK | {"name": "delayed"}, delay="1d")
+        await client.store_secret(URL_SECRET, API["url"])
     for line, pointer in commands:
         refusal = rf"{pointer}: .* needs this version on all nodes\s+remedy: upgrade {b.name}\b"
         with pytest.raises(AssertionError, match=refusal):

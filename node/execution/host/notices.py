@@ -35,6 +35,7 @@ from node.execution.host.secrets import mask_record, mask_secrets, replace_surro
 from node.spec.masks import hides_cursor, hides_values
 from plugins.catalog.registry import format_plugin_error
 from plugins.shared.options.masking import mask_requests
+from plugins.shared.options.url_masks import mask_url_credentials
 from plugins.shared.output_lines import FUNCTION_OUTPUT, MAX_LINE_LENGTH
 from state.facts import SinkWrites, merge_fields
 
@@ -322,7 +323,12 @@ class JobNotices:
         return f"task {self.key.task}" + (f" shard {self.key.shard}" if self.key.shard else "")
 
     def hide_values(self, text: str) -> str:
-        """Mask hidden cursor values and the paths of the source's URLs in a message, if the task hides a field."""
+        """Mask the credentials of URLs in a message.
+
+        If the task hides a field, also mask hidden cursor values and the paths of the source's URLs.
+        """
+        if "=" in text or "@" in text:  # saves small tasks a call
+            text = mask_url_credentials(text)
         if not hides_values(self._info.task_spec):
             return text
         return mask_message(text, frozenset(self.hidden_cursors), str(self._info.spec.source))

@@ -28,6 +28,7 @@ from node.services.audit.chain import AuditChain, LogTampered
 from node.spec.problems import MASK, escape_pointer
 from plugins.shared.options.credential_names import Certainty, rate_credential
 from plugins.shared.options.masking import REQUEST_TABLES, mask_requests
+from plugins.shared.options.url_masks import mask_task_part
 
 REFUSED_STATUSES = (401, 403)
 READ_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -189,7 +190,7 @@ class AuditJournal:
             if entry.at < query.since or len(entries) == query.limit:
                 break
             if query.matches(entry):
-                entries.append(entry)
+                entries.append(_mask_entry(entry))
         return entries[::-1]
 
     async def expire_tenant_entries(self, tenant: str, before: str, *, plan: bool) -> int:
@@ -216,6 +217,19 @@ class AuditJournal:
                 return await asyncio.to_thread(self.chain.verify, heads), ""
             except LogTampered as error:
                 return self.chain.number, str(error)
+
+
+def _mask_entry(entry: AuditEntry) -> AuditEntry:
+    """Mask the URLs in a stored entry. It may be older than the rule, and the hash chain forbids rewriting it."""
+    changes = {
+        pointer: (_mask_urls(pointer, before), _mask_urls(pointer, after))
+        for pointer, (before, after) in entry.changes.items()
+    }
+    return msgspec.structs.replace(entry, changes=changes)
+
+
+def _mask_urls(pointer: str, value: Any) -> Any:
+    return mask_task_part(pointer.split("/")[1:], value)
 
 
 def _describe_path(request: web.Request) -> str:
@@ -252,5 +266,6 @@ def _mask_value(pointer: str, value: Any) -> Any:
         value = str(value)
     if not isinstance(value, str):
         return value
+    value = _mask_urls(pointer, value)
     text = mask_requests(_IN_URL.sub(MASK, value) if "://" in value or name == "url" else value)[:MAX_VALUE_LENGTH]
     return MASK if rate_credential(name, text, in_request=True) >= Certainty.LIKELY else text

@@ -30,6 +30,7 @@ from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node.platform.sockets import describe_errno
 from collect_node.plugin import CollectError, Permanent, Retryable
 from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
+from plugins.shared.options.url_masks import mask_url_paths
 
 if TYPE_CHECKING:
     from yarl import URL
@@ -359,4 +360,5 @@ def _describe_client_error(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientConnectorError):
         reason = os.strerror(error.os_error.errno) if error.os_error.errno else str(error.os_error)
         return f"{error.host}:{error.port} cannot be reached ({reason}); check the port, and whether the server runs"
-    return " ".join(str(error).split()) or type(error).__name__
+    # aiohttp quotes the whole URL, with its credentials. The message names the request already.
+    return mask_url_paths(" ".join(str(error).split())) or type(error).__name__

@@ -7,6 +7,7 @@
     credential_names  decides which names of options, headers and settings hold a credential
     texts             finds the strings in nested options
     masking           hides the values of secrets in text
+    url_masks         hides the credentials in URLs, and the paths of webhooks
 
 May import only `collect_node`.
 """

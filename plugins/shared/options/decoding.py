@@ -73,9 +73,16 @@ def find_nearest_name(name: str, known: Iterable[str]) -> str | None:
     return next(iter(other_cases or difflib.get_close_matches(name, names, n=1)), None)
 
 
+class SecretName(str):
+    """The name of a secret that stands for the option `url` while a task is checked. It cannot be checked as a URL."""
+
+    __slots__ = ()
+
+
 def decode_options(kind: type[OptionsT], data: Mapping[str, Any]) -> OptionsT:
     """Decode the options, with the names of secrets in place of their values. Raises OptionErrors with all errors."""
-    return _convert_options(kind, data, lambda name: name)
+    has_secret_url = isinstance(data.get("url"), dict)  # others get plain text, since msgspec encodes no subclass of it
+    return _convert_options(kind, data, SecretName if has_secret_url else str)
 
 
 def build_converter(kind: type[OptionsT]) -> Callable[[Mapping[str, Any]], OptionsT]:

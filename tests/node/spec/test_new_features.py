@@ -7,7 +7,7 @@ import pytest
 
 from node.spec.problems import InvalidSpec
 from tests.node.spec.steps import check_task
-from tests.scenarios.new_features import NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, NewFeature
+from tests.scenarios.new_features import NEW_FEATURES, OLD_FEATURES, PLAIN_TASK, URL_SECRET, NewFeature
 
 KEYED = {"rate": 5, "rate_key": "shop"}
 FUNCTION = "rows.py:read"
@@ -17,9 +17,9 @@ PROGRAMS = frozenset({f"{FUNCTION}#1"})
 @pytest.mark.parametrize("feature", NEW_FEATURES, ids=lambda feature: feature.pointer)
 def test_a_new_feature_needs_an_upgraded_mesh(feature: NewFeature) -> None:
     task = PLAIN_TASK | feature.settings
-    check_task(task, programs=PROGRAMS)
+    check_task(task, programs=PROGRAMS, secrets=[URL_SECRET])
     with pytest.raises(InvalidSpec) as refused:
-        check_task(task, programs=PROGRAMS, outdated_nodes=["berlin"])
+        check_task(task, programs=PROGRAMS, secrets=[URL_SECRET], outdated_nodes=["berlin"])
     assert [(item.pointer, item.remedy) for item in refused.value.items] == [(feature.pointer, "upgrade berlin")]
 
 
