@@ -17,6 +17,7 @@ call          what these steps share: the job, its node and the inspected stream
 safeguards    refusals and warnings about a whole copy
 old_state     continues from the state folder of an earlier version
 reconcile     the known past of each table, from its bookmark and the state folder
+known_columns the columns that a masking job has accepted, for a sink whose name changes
 start_inputs  describes the tables to `decide_start`
 start_plan    joins its answers into the start of one run, and words their reasons
 twins         lets the nightly and the weekly form of an upsert share a name

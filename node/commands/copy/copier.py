@@ -22,6 +22,7 @@ from node.commands.copy.call import CopyCall
 from node.commands.copy.confirmation import WriteConfirmation
 from node.commands.copy.destinations import Destinations
 from node.commands.copy.job import CopyJob, CopyOptions, remove_state
+from node.commands.copy.known_columns import record_known_columns
 from node.commands.copy.last_results import recall_last_results, record_last_result
 from node.commands.copy.messages import CopyFailed
 from node.commands.copy.old_state import protect_checkpoints, warn_of_outdated_cursor
@@ -91,6 +92,8 @@ class Copier:
                     await self._copy_streams()
                     break
         finally:
+            if self._outcome.has_begun:
+                record_known_columns(call, has_failed=bool(self._outcome.code))
             await call.node.close()
             await self._clean_up(work_folders)
 

@@ -11,6 +11,7 @@ from collect_node.schema.tasks import TERMINAL
 from node.base.systems import find_table_option
 from node.commands.copy.call import CopyCall
 from node.commands.copy.job import OPERATIONAL_KEYS
+from node.commands.copy.known_columns import recall_known_columns
 from node.commands.copy.old_state import keep_stored_retry
 from node.commands.copy.reconcile import list_accepted_names
 from node.commands.copy.start_plan import CopyStart
@@ -103,7 +104,7 @@ class RunStarter:
 
         summary = summarize_streams(call.streams)
         spec = ReplaceSpec(call.job.task.data, added_generations=summary.collected[0].generation)
-        await self._submit_task(summary, AbandonRun(FIRST_RUN), spec)
+        await self.submit_task(summary, AbandonRun(FIRST_RUN), spec)
         run = StartRun(self.name_run("run"), accept_sink=call.options.reload)
         await call.node.write_commands([self._accept_new_names(run)])
 
@@ -114,7 +115,7 @@ class RunStarter:
         generations = {sink.generation for sink in self._call.list_sinks()}
 
         if (reader := node.find_task()) is None:
-            await self._submit_task()
+            await self.submit_task()
             has_earlier_writes = any(
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._call.list_sinks()
             )
@@ -138,14 +139,22 @@ class RunStarter:
         run = StartRun(self.name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self.abandon_open_run(), spec, self._accept_new_names(run)])
 
-    async def _submit_task(self, restored: PrunedRunsSummary | None = None, *commands: Command) -> None:
-        """Create the task with the state that its sink has kept."""
+    async def submit_task(self, restored: PrunedRunsSummary | None = None, *commands: Command) -> None:
+        """Create the task with the state that its sink has kept, and the columns that earlier calls have accepted."""
+        known = recall_known_columns(self._call)
         await self._call.node.submit_task()
         if self._call.saved_log and self._call.saved_log.names:  # a change stream still holds back what is new
             restored = PrunedRunsSummary(names=self._call.saved_log.names)
-        if self._call.hides_fields and any(stream.saved or stream.columns for stream in self._call.streams):
+
+        sink_has_names = any(stream.saved or stream.columns for stream in self._call.streams)
+        # In a sink that no copy has written, all tables would count as those of a first run.
+        is_new_sink = not any(sink.identity for sink in self._call.list_sinks())
+        if self._call.hides_fields and sink_has_names and not (known and is_new_sink):
             names = list_accepted_names(self._call.streams, accepts_all=self._call.options.accept_new)
             restored = msgspec.structs.replace(restored or PrunedRunsSummary(), names=names)
+        if known:
+            restored = restored or PrunedRunsSummary()
+            restored = msgspec.structs.replace(restored, names=known.add(restored.names))
         if restored:
             await self._call.node.write_commands(commands, restored)
 

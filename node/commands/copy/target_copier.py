@@ -91,7 +91,7 @@ class TargetCopier(Copier):
         Only an interrupted full copy of the same targets is resumed. It then skips the targets that it has published.
         """
         if (reader := self._call.node.find_task()) is None:
-            await self._call.node.submit_task()
+            await self._starter.submit_task()
         elif reader.effective.raw != self._call.job.task.data:
             await self._starter.replace_settings()
 
