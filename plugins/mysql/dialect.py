@@ -77,6 +77,7 @@ from plugins.sql.server import (
 from plugins.sql.url import (
     ConnectionSettings,
     Dialect,
+    build_clear_password_error,
     build_unreachable_error,
     create_tls_context,
     strip_query_wrapper,
@@ -1454,13 +1455,17 @@ class MysqlWriter(DatabaseWriter[Mysql]):
 async def _open_connection(arguments: dict[str, Any], settings: ConnectionSettings) -> Any:
     import asyncmy
 
-    from plugins.mysql.driver import create_connection
+    from plugins.mysql.driver import ClearPasswordRefused, create_connection
 
     async def connect(context: ssl.SSLContext | None) -> Any:
         connection = create_connection(**arguments, ssl=context)
         if tunnel is not None:
             connection._loop = TunnelLoop(tunnel)  # noqa: SLF001 -- its option `sock` cannot start TLS as MySQL does
-        await connection.connect()
+        connection.allows_clear_password = settings.allows_clear_password
+        try:
+            await connection.connect()
+        except ClearPasswordRefused:
+            raise build_clear_password_error(settings) from None
         return connection
 
     tunnel = settings.route.tunnel

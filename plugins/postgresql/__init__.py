@@ -2,6 +2,7 @@
 
     system       describes its URLs to commands, connections and the web page
     dialect      implements `plugins.sql.database` with asyncpg
+    login        goes on without TLS, but then sends no password in clear text
     session      tells a pooler from a server, and keeps the settings of a session
     descriptions reads the columns and indexes of the tables that are copied
     types        maps PostgreSQL's types to ours, and back

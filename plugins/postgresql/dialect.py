@@ -34,6 +34,7 @@ from plugins.postgresql import values as postgresql_values
 from plugins.postgresql.copy import CopyPart
 from plugins.postgresql.definitions import read_definitions
 from plugins.postgresql.descriptions import ResolvedType, StoredColumn, StoredIndex, StoredTable
+from plugins.postgresql.login import OptionalTlsLoop
 from plugins.postgresql.pages import copy_page
 from plugins.postgresql.scratch import ScratchTables
 from plugins.postgresql.session import (
@@ -99,6 +100,7 @@ from plugins.sql.server import (
 from plugins.sql.url import (
     ConnectionSettings,
     Dialect,
+    build_clear_password_error,
     build_unreachable_error,
     create_tls_context,
     strip_query_wrapper,
@@ -195,24 +197,6 @@ _ERRORS: dict[str, tuple[type[CollectError], str, str]] = {
 """By SQLSTATE or its class, the first two characters."""
 
 
-class _OptionalTlsLoop:
-    """An event loop for the driver that keeps the connection when a server has no TLS, as libpq does.
-
-    With a TLS context of ours, the driver would fail, and a second connection would cost the server another process.
-    """
-
-    def __init__(self, loop: Any) -> None:
-        self._loop = loop
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loop, name)
-
-    async def create_connection(self, *arguments: Any, **options: Any) -> Any:
-        transport, protocol = await self._loop.create_connection(*arguments, **options)
-        protocol.ssl_is_advisory = True
-        return transport, protocol
-
-
 class Postgresql(ServerDatabase):
     """A connection to PostgreSQL."""
 
@@ -252,6 +236,7 @@ class Postgresql(ServerDatabase):
         settings = self._settings
         url = self._settings.url
         loop = TunnelLoop(settings.route.tunnel) if settings.route.tunnel else asyncio.get_running_loop()
+        optional_tls = OptionalTlsLoop(loop, allows_clear_password=settings.allows_clear_password)
         host = url.socket or settings.address or url.host
         connect = functools.partial(
             asyncpg.connect,
@@ -263,16 +248,21 @@ class Postgresql(ServerDatabase):
             statement_cache_size=0,
             server_settings=_REPLICATION_SETTINGS if settings.replication else None,
             timeout=None,
-            loop=_OptionalTlsLoop(loop) if settings.tls == "auto" else loop,
+            loop=optional_tls if settings.tls == "auto" else loop,
         )
 
-        async with self.guard_call(self._connect_timeout):
-            try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
-                self.connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
-            except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
-                if settings.tls != "auto" or "SSL" not in str(error):  # a server may offer TLS, and then refuse it
-                    raise
-                self.connection = await connect(ssl=False)
+        try:
+            async with self.guard_call(self._connect_timeout):
+                try:  # not the driver's mode "prefer": it omits the server name, which some hosts need for routing
+                    self.connection = await connect(ssl=settings.tls != "off" and create_tls_context(settings))
+                except (OSError, asyncpg.InvalidAuthorizationSpecificationError) as error:
+                    if settings.tls != "auto" or "SSL" not in str(error):  # a server may offer TLS, and then refuse it
+                        raise
+                    self.connection = await connect(ssl=False)
+        except CollectError:
+            if optional_tls.has_refused_login:
+                raise build_clear_password_error(settings) from None
+            raise
         detect_dead_peer(self.connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         # The server announces its zone at the login, before any setting of ours.
         announced = self.connection.get_settings()

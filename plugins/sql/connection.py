@@ -19,7 +19,7 @@ from collect_node._plugin.options import (
     about,
     report_ignored,
 )
-from collect_node.plugin import Permanent, PluginContext, PluginOptions, Retryable
+from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Retryable
 from plugins.shared.network.net import get_policy, get_route, resolve_host
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.reading.row_security import AllowHiddenRows
@@ -64,8 +64,9 @@ class SqlOptions(PluginOptions, kw_only=True):
     tls: Annotated[
         Tls,
         about(
-            "Whether the connection is encrypted. `auto`: if the server can. `on`: always. `verify`: always, and the "
-            "server must prove its name with a certificate. `off`: never. The URL may set it too; the safer one wins.",
+            "Whether the connection is encrypted. `auto`: if the server can; without TLS, no password is sent to "
+            "another host in clear text. `on`: always. `verify`: always, and the server must prove its name with a "
+            "certificate. `off`: never. The URL may set it too; the safer one wins.",
             "verify",
         ),
     ] = "auto"
@@ -198,33 +199,16 @@ async def connect_database(
     `runs_script`: the connection is for a script of the user.
     """
     options: SqlOptions = context.options
-    url = options.parsed_url
-    if get_policy(context.network).is_attended and not url.connect_timeout:
-        url = replace(url, connect_timeout=COMMAND_CONNECT_TIMEOUT)
-    if options.tls == "verify":
-        url = replace(url, is_chain_enough=False)
-
-    # `context.internal.password` is set if a command supplies the password.
-    password = "" if context.internal.password else options.password or ""  # a pool outlasts a renewed password
-    allow_hidden_rows = allow_hidden_rows or bool(target) or options.accepts_hidden_rows
-    settings = ConnectionSettings(
-        url=url,
-        file=context.roots.resolve(url.path) if url.path else Path(),
-        password=password,
-        renewed_password=context.internal.password,
-        tls=options.tls,
-        timeout=options.timeout,
+    settings = replace(
+        _build_settings(context, options.tls),
         target=target,
         inspected_target=inspected_target,
-        route=get_route(context.network),
         may_run_user_sql=runs_script or options.has_query,
         replication=replication,
-        alert=context.alert if url.path else None,
-        allow_hidden_rows=allow_hidden_rows,
-        excludes_child_rows=context.internal.has_sibling_streams,
+        allow_hidden_rows=allow_hidden_rows or bool(target) or options.accepts_hidden_rows,
     )
 
-    db = settings.create_database() if pooled and url.host else None  # a file is not pooled
+    db = settings.create_database() if pooled and settings.url.host else None  # a file is not pooled
     if isinstance(db, ServerDatabase) and context.shared is not None:
         await db.use_pool(_get_pool(context, settings, db.label))
     else:
@@ -232,6 +216,48 @@ async def connect_database(
     if db.version_warning:
         context.report(as_warning(db.version_warning))
     return db
+
+
+async def find_strongest_tls(context: PluginContext) -> Tls:
+    """Return the strongest `tls` with which each server of the URL accepts the login. Raises CollectError for none."""
+    for tls in ("verify", "on"):
+        with contextlib.suppress(CollectError):
+            await _sign_in_everywhere(context, tls)
+            return tls
+    await _sign_in_everywhere(context, "auto")
+    return "auto"
+
+
+async def _sign_in_everywhere(context: PluginContext, tls: Tls) -> None:
+    """Sign in at each server of the URL. A handshake would prove too little: a server may refuse TLS for one user."""
+    settings = _build_settings(context, tls)
+    for server in settings.url.split_servers():
+        db = await _open_server(replace(settings, url=server), context.network)
+        await db.close()
+
+
+def _build_settings(context: PluginContext, tls: Tls) -> ConnectionSettings:
+    options: SqlOptions = context.options
+    url = options.parsed_url
+    if get_policy(context.network).is_attended and not url.connect_timeout:
+        url = replace(url, connect_timeout=COMMAND_CONNECT_TIMEOUT)
+    if tls == "verify":
+        url = replace(url, is_chain_enough=False)
+
+    # `context.internal.password` is set if a command supplies the password.
+    password = "" if context.internal.password else options.password or ""  # a pool outlasts a renewed password
+    return ConnectionSettings(
+        url=url,
+        file=context.roots.resolve(url.path) if url.path else Path(),
+        password=password,
+        renewed_password=context.internal.password,
+        tls=tls,
+        timeout=options.timeout,
+        route=get_route(context.network),
+        is_named=bool(context.internal.connection_url),
+        alert=context.alert if url.path else None,
+        excludes_child_rows=context.internal.has_sibling_streams,
+    )
 
 
 def _get_pool(context: PluginContext, settings: ConnectionSettings, label: str) -> ConnectionPool:

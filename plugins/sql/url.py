@@ -13,8 +13,9 @@ import msgspec
 
 from collect_node._data.types import Field
 from collect_node._plugin.context import RaiseAlert, RenewedSecret
+from collect_node._plugin.hosts import is_loopback
 from collect_node._plugin.remedies import Phrase
-from collect_node.plugin import CollectError, Retryable
+from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.schema.connections import TlsFiles
 from plugins.catalog.entry_points import read_entry_points
 from plugins.shared.network.net import CA_REMEDY, DIRECT, Route, describe_os_error, explain_certificate_error
@@ -32,6 +33,7 @@ _UNTRUSTED_REMEDY = (
     "; to encrypt without this check, ",
     Phrase("tls-on", 'set tls = "on" and remove the parameters of the URL'),
 )
+_READD = "add the connection again with --option tls={}"
 
 Tls = Literal["off", "auto", "on", "verify"]
 _STRICTNESS = ("auto", "off", "on", "verify")
@@ -265,7 +267,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     `target`: names the tables that a sink writes. Without a target, a file is neither created nor changed.
     `inspected_target`: the `target` of a sink that only reads its tables on this connection.
     `renewed_password`: takes the place of `password`, if that comes from a command.
-    `route`: the SSH tunnel and the TLS files of a named connection.
+    `route`: the SSH tunnel and the TLS files of a named connection. `is_named`: it is such a connection.
     `may_run_user_sql`: the session keeps the server's dialect of SQL, for a query or a script of the user.
     `replication`: the connection will read the server's log. `alert`: tells the user that a file is locked.
     `allow_hidden_rows`: row-level security may hide rows; see `plugins.shared.reading.row_security`.
@@ -282,6 +284,7 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     inspected_target: str = ""
     route: Route = DIRECT
+    is_named: bool = False
     may_run_user_sql: bool = False
     replication: bool = False
     alert: RaiseAlert | None = None
@@ -293,6 +296,11 @@ class ConnectionSettings(msgspec.Struct, frozen=True, kw_only=True):
         if self.route.tls and self.route.tls.ca and self.url.tls != "off":
             tls = "verify"
         msgspec.structs.force_setattr(self, "tls", "off" if self.url.socket else tls)
+
+    @property
+    def allows_clear_password(self) -> bool:
+        """Whether the server may get the password in clear text without TLS. A Unix socket has `tls` "off"."""
+        return self.tls == "off" or self.route.tunnel is not None or is_loopback(self.address or self.url.host)
 
     async def fetch_password(self) -> str:
         """Return the password for a new connection. Raises CollectError if its command fails."""
@@ -326,17 +334,33 @@ def create_tls_context(settings: ConnectionSettings) -> ssl.SSLContext:
     return context
 
 
+def build_clear_password_error(settings: ConnectionSettings) -> Permanent:
+    """Build the error for a server without TLS that asks for the password in clear text."""
+    allow = Phrase("tls-off", 'set tls = "off"')
+    return Permanent(
+        f"the server {settings.url.server} asks for the password in clear text without TLS, so it was not sent; "
+        "turn on TLS or password hashing on the server, or, if you trust the network, "
+        f"{_READD.format('off') if settings.is_named else allow}",
+        code="tls",
+    )
+
+
 def build_unreachable_error(settings: ConnectionSettings, error: BaseException) -> CollectError:
     """Build the error for a server that does not answer, or does not meet the `tls` setting."""
     url = settings.url
     where = url.server
-    untrusted = explain_certificate_error(where, error, _UNTRUSTED_REMEDY)
+    has_own_ca = settings.route.tls is not None and bool(settings.route.tls.ca)
+    is_set_by_connection = settings.is_named and url.tls == "auto" and not has_own_ca
+    unchecked = (*CA_REMEDY, f"; to encrypt without this check, {_READD.format('on')}")
+    untrusted = explain_certificate_error(where, error, unchecked if is_set_by_connection else _UNTRUSTED_REMEDY)
     if untrusted is not None:
         return untrusted
 
     if "SSL" in str(error) and settings.tls in ("on", "verify"):
         reason = "it does not encrypt connections"
         remedy = str(Phrase("tls-required", f'the task asks for it with tls = "{settings.tls}", or in its URL'))
+        if is_set_by_connection:
+            remedy = f"turn on TLS on the server, or, if you trust the network, {_READD.format('auto')}"
     else:
         reason = (isinstance(error, OSError) and describe_os_error(error)) or str(error) or "no answer"
         remedy = "check the host and the port in the URL, and that the server runs"

@@ -68,6 +68,7 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "tls-ca": "as ?sslrootcert=FILE in a database URL, or to a connection as --tls-ca",
     "tls-cert": "?sslcert=FILE&sslkey=FILE in a database URL, or `collect connections add`",
     "tls-on": "set sslmode=require in the URL",
+    "tls-off": "set sslmode=disable in the URL",
     "tls-required": "turn on TLS on the server, or change the URL's sslmode",
     "http-login": 'put the user and the password into the URL or ~/.netrc, or add -H "Authorization: Bearer $TOKEN"',
     "s3-keys": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or ~/.aws/credentials",
