@@ -93,6 +93,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `options`: the names of the further plugin options that it sets.
     - `ssh`: the SSH server as `user@host:port`, or null.
     - `tls`: the TLS files that it has, out of `ca`, `cert` and `key`.
+    - `tls_mode`: the value of its option `tls`. Only a node that stores the connection tells it.
     - `credentials`: the section of `node.toml` that has its role or its command, or null.
     - `granted`: an admin of the whole mesh has added it, so its host and port are allowed even if they are private.
     - `proxy`: it is a proxy, which a source names with its option `proxy`.
@@ -110,6 +111,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     options: tuple[str, ...] = ()
     ssh: str | None = None
     tls: tuple[str, ...] = ()
+    tls_mode: str | msgspec.UnsetType = msgspec.UNSET
     allow_sql: bool = False
     credentials: str | None = None
     granted: bool = False
@@ -125,7 +127,8 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
 class ConnectionChange(msgspec.Struct, kw_only=True):
     """The `nodes` that have stored or removed a connection. `failed` maps each other node's name to its error.
 
-    `pending` names the nodes that are away, and get the change when they return.
+    `pending` names the nodes that are away, and get the change when they return. `notes` tell of settings that
+    the node has chosen, such as `tls`.
     """
 
     connection: ConnectionInfo
@@ -133,6 +136,7 @@ class ConnectionChange(msgspec.Struct, kw_only=True):
     failed: dict[str, str]
     pending: list[str] = []
     warnings: list[str] = []
+    notes: list[str] = []
 
 
 class ConnectionStream(msgspec.Struct, kw_only=True):
@@ -164,6 +168,7 @@ class ConnectionTest(msgspec.Struct, kw_only=True):
 
     `streams` is filled only if they were asked for. `schemas` then names the other SQL schemas that have tables.
     Without them, `read_only` says why the user cannot create tables in the schema. Only PostgreSQL is asked for that.
+    `tls` is filled only in the test that adding a database starts: the strongest value of that option that works.
     """
 
     node: str = ""
@@ -171,4 +176,5 @@ class ConnectionTest(msgspec.Struct, kw_only=True):
     streams: list[ConnectionStream] = []
     schemas: list[str] = []
     read_only: str = ""
+    tls: str = ""
     attempts: list[ConnectionAttempt] = []

@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, 
 import msgspec
 
 from collect_node.schema.alerts import AlertGroup
-from collect_node.schema.cluster import Concern, Conflict, TaskLag
+from collect_node.schema.cluster import Concern, Conflict, Diagnosis, TaskLag
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.base.problems import build_refusal
@@ -353,6 +353,10 @@ class CheckConnectionAddress(Call[list[str]], name="connection-address"):
     """Secrets -> tasks: return a warning if no node may reach the server of this connection."""
 
     connection: ConnectionInfo
+
+
+class DiagnoseConnections(Call[list[Diagnosis]], name="diagnose-connections"):
+    """Doctor -> secrets: list the connections to databases that could require TLS, but do not."""
 
 
 class ExpireMeshLogs(Call[None], name="expire-mesh-logs"):

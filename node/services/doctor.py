@@ -20,7 +20,7 @@ from collect_node.schema.cluster import Concern, Diagnosis
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.route import get
-from node.base.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, ReadClock, handles
+from node.base.calls import REGION_CONCERN_PREFIX, Call, DiagnoseConnections, ListConcerns, ReadClock, handles
 from node.base.clock import read_boottime
 from node.base.logs import get_logger
 from node.base.problems import Refused
@@ -287,7 +287,8 @@ class DoctorService(Service):
             Diagnosis(check="regions", state="problem", what=f"{concern.what}; {concern.effect}", remedy=concern.remedy)
             for concern in concerns.values()
         ]
-        return [*regions, *unexamined, *diagnose_nodes(examined), *self._diagnose_plugins(), *self._diagnose_network()]
+        hosts = [*regions, *unexamined, *diagnose_nodes(examined), *self._diagnose_plugins(), *self._diagnose_network()]
+        return [*hosts, *await self.host.rpc.call_local(DiagnoseConnections())]
 
     def _diagnose_plugins(self) -> Iterator[Diagnosis]:
         """Yield the versions of each outside plugin. The check "versions" covers the plugins of collect-node."""

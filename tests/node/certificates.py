@@ -10,12 +10,12 @@ class CertificateFiles(NamedTuple):
     key: Path
 
 
-def issue_certificate(folder: Path) -> CertificateFiles:
-    """A new key and its own certificate for localhost, in new files."""
+def issue_certificate(folder: Path, address: str = "127.0.0.1") -> CertificateFiles:
+    """A new key and its own certificate for localhost and `address`, in new files."""
     folder.mkdir()
     pair = CertificateFiles(folder / "cert.pem", folder / "key.pem")
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
-    names = ["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
+    names = ["-addext", f"subjectAltName=DNS:localhost,IP:{address}"]
     subprocess.run(
         [*command.split(), *names, "-keyout", str(pair.key), "-out", str(pair.cert)],
         check=True,

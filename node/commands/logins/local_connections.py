@@ -150,9 +150,12 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
         raise UsageError(f"the mesh does not hand out the SSH or storage settings of the connection {name}; {remedy}")
     if info.proxy and "@" in info.url:
         raise UsageError(f"the mesh does not hand out the password of the proxy {name}; {remedy[:-1]} --proxy`")
-    if withheld := [*info.options, *(f"the TLS {file}" for file in info.tls)]:
+    unknown = [option for option in info.options if not (option == "tls" and info.tls_mode)]
+    if withheld := [*unknown, *(f"the TLS {file}" for file in info.tls)]:
         print_warning(f"the mesh does not hand out {', '.join(withheld)} of the connection {name}; if needed, {remedy}")
-    options = {"tls": "verify"} if "tls" in info.options else {}  # never weaker than what the mesh uses
+    options = (
+        {"tls": info.tls_mode or "verify"} if "tls" in info.options else {}
+    )  # never weaker than what the mesh uses
     return check_local_connection(name, ConnectionSpec(url=info.url, options=options, proxy=info.proxy), tenant)
 
 

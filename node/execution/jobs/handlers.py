@@ -142,7 +142,7 @@ async def try_task(run: JobRun, choose_target: "ChooseTarget") -> JobReport:
     from node.execution.jobs.trial import read_short_sample
 
     plugins = run.plugins
-    if run.job.key.shard in (CONNECTION_TEST, probe.LIST):
+    if run.job.key.shard in (CONNECTION_TEST, probe.LIST, probe.FIND_TLS):
         table = probe.get_probed_table(plugins.info.spec)
         run.step = JobStep("connection", table.get("connection") or table.get("proxy") or "test")
         return run.describe_success(await probe.probe_connection(plugins))

@@ -31,6 +31,10 @@ CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
 LIST = "list-streams"
 """The `shard` in the key of a job of the kind "try" that also lists the streams of a connection."""
+FIND_TLS = "find-tls"
+"""The `shard` in the key of a job of the kind "try" that only finds the strongest `tls` of a database."""
+TLS_TIMEOUT = 5.0
+"""The seconds that such a job may take. The user who adds a connection waits for it."""
 MAX_CURSORS = 12
 MAX_COUNTED_ROWS = 1_000_000
 COUNT_TIMEOUT = 4.0
@@ -48,6 +52,11 @@ def build_probe_job(
     role = choose_probe_role(info)
     job = build_table_probe_job(table, role, run=run, tenant=info.tenant, isolated=isolated)
     return replace(job, key=JobKey("try", run, JobKind.TRY, LIST)) if streams else job
+
+
+def build_tls_probe_job(info: ConnectionInfo, run: str = "try", *, isolated: bool = False) -> Job:
+    job = build_probe_job(info, run, isolated=isolated, streams=False)
+    return replace(job, key=JobKey("try", run, JobKind.TRY, FIND_TLS))
 
 
 def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: str, isolated: bool) -> Job:
@@ -71,6 +80,9 @@ def get_probed_table(spec: TaskSpec) -> PluginTable:
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     """Test the connection of a job from `build_probe_job`, and list its streams if asked. Raises plugin errors."""
     info = plugins.info
+    if info.job.key.shard == FIND_TLS:
+        return ConnectionTest(tls=await _find_tls(plugins))
+
     traits = TRAITS[info.source]
     lists = info.job.key.shard == LIST
     # The job has a sink only if the connection is probed as one; see `build_probe_job`.
@@ -102,15 +114,23 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
 
 
 @contextlib.asynccontextmanager
-async def limit_probe() -> AsyncIterator[None]:
-    """Raise Permanent if the block takes longer than `PROBE_TIMEOUT`."""
+async def limit_probe(seconds: float = 0) -> AsyncIterator[None]:
+    """Raise Permanent if the block takes longer than `seconds`, by default `PROBE_TIMEOUT`."""
+    seconds = seconds or PROBE_TIMEOUT
     try:
-        async with asyncio.timeout(PROBE_TIMEOUT) as limit:
+        async with asyncio.timeout(seconds) as limit:
             yield
     except TimeoutError:
         if not limit.expired():
             raise
-        raise Permanent(f"no answer within {PROBE_TIMEOUT:g} seconds; check host and port", code="timeout") from None
+        raise Permanent(f"no answer within {seconds:g} seconds; check host and port", code="timeout") from None
+
+
+async def _find_tls(plugins: JobPlugins) -> str:
+    from plugins.sql.connection import find_strongest_tls
+
+    async with limit_probe(TLS_TIMEOUT):
+        return await find_strongest_tls(plugins.prepare_source()[1])
 
 
 async def _probe_sink(plugins: JobPlugins) -> str:

@@ -1,6 +1,7 @@
 """Tests a connection from the nodes that could run its tasks, and combines their answers."""
 
 import asyncio
+import contextlib
 import uuid
 from collections import Counter
 from collections.abc import Sequence
@@ -10,30 +11,40 @@ from msgspec.structs import replace
 
 from collect_node._plugin.faults import NO_FAULT, name_hosts
 from collect_node.grouping import group_pairs
+from collect_node.plurals import abbreviate_names
+from collect_node.schema.cluster import Diagnosis
 from collect_node.schema.connections import ConnectionAttempt, ConnectionInfo, ConnectionTest
 from collect_node.schema.tasks import Problem
 from gossip.identity import NodeId
-from node.base.calls import Call, handles
+from node.base.calls import Call, DiagnoseConnections, handles
 from node.base.problems import Refused, build_problem, build_refusal
-from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job
+from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job, build_tls_probe_job
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.spec.connection_tls import choose_common_tls, may_require_tls
 from node.spec.connections import make_connection_key
+from node.spec.tenant_grants import DEFAULT
 
 MAX_CONCURRENT_TESTS = 4
 """Tests of one tenant's connections on one node."""
+TLS_SEARCH_TIMEOUT = 12.0
+"""Seconds that a request waits for the nodes to try TLS, including the start of their workers."""
 
 _Outcome = tuple[str, ConnectionTest | Problem]
 """The name of a node, and its answer."""
 
 
 class ProbeConnection(Call[ConnectionTest], name="connection-probe"):
-    """Any node -> a node that has the connection: connect in a worker. `isolated`: see `TaskSpec`."""
+    """Any node -> a node that has the connection: connect in a worker. `isolated`: see `TaskSpec`.
+
+    `finds_tls`: only find the strongest `tls` that works.
+    """
 
     connection: ConnectionInfo
     isolated: bool
     streams: bool
     schema: str = ""
+    finds_tls: bool = False
 
 
 class ConnectionTester:
@@ -62,6 +73,46 @@ class ConnectionTester:
         if not is_local_file:  # other hosts are not expected to have the file
             attempts += [ConnectionAttempt(name, problem.detail) for name, problem in problems]
         return replace(results[0], attempts=sorted(attempts, key=lambda attempt: attempt.node))
+
+    def _is_isolated(self, info: ConnectionInfo) -> bool:
+        """Check whether only the networks of its tenant are open to the tasks of a connection."""
+        return not info.granted or (info.tenant != DEFAULT and info.tenant in self._host.quotas.tenants)
+
+    async def find_tls(self, info: ConnectionInfo) -> str | None:
+        """Return the strongest `tls` that works on all nodes that can sign in; "" for no TLS, None if none can."""
+        call = ProbeConnection(info, self._is_isolated(info), streams=False, finds_tls=True)
+        with contextlib.suppress(Refused, TimeoutError):
+            async with asyncio.timeout(TLS_SEARCH_TIMEOUT):
+                outcomes = await self._ask_nodes(self._list_eligible_nodes(info), call)
+            if strongest := [answer.tls for _, answer in outcomes if isinstance(answer, ConnectionTest)]:
+                return choose_common_tls(strongest)
+        return None
+
+    @handles
+    async def _diagnose_connections(self, _: DiagnoseConnections) -> list[Diagnosis]:
+        candidates = [info for info in self._host.health.list_connections().values() if may_require_tls(info)]
+        room = asyncio.Semaphore(MAX_CONCURRENT_TESTS - 1)  # a user can still test a connection
+        strongest = dict[ConnectionInfo, str | None]()
+
+        async def examine(info: ConnectionInfo) -> None:
+            async with room:
+                strongest[info] = await self.find_tls(info)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TLS_SEARCH_TIMEOUT):
+                await asyncio.gather(*map(examine, candidates))
+
+        diagnoses = [_describe_optional_tls(info, tls) for info in candidates if (tls := strongest.get(info))]
+        if untried := sorted(info.name for info in candidates if strongest.get(info) is None):
+            diagnoses.append(
+                Diagnosis(
+                    check="connections",
+                    state="warning",
+                    what=f"these do not require TLS, and no login has shown if they could: {abbreviate_names(untried)}",
+                    remedy="run `collect connections test NAME`, and add the connection again once it works",
+                )
+            )
+        return diagnoses
 
     def _list_eligible_nodes(self, info: ConnectionInfo) -> list[NodeId]:
         """List the live nodes that have the connection and take work, this one first. If none takes work, list all."""
@@ -95,9 +146,13 @@ class ConnectionTester:
         tenant = call.connection.tenant
         if self._running[tenant] >= MAX_CONCURRENT_TESTS:
             raise build_refusal(429, "busy", "other connections of the tenant are being tested", retry_after=2)
-        job = build_probe_job(
-            call.connection, uuid.uuid4().hex, isolated=call.isolated, streams=call.streams, schema=call.schema
-        )
+        run = uuid.uuid4().hex
+        if call.finds_tls:
+            job = build_tls_probe_job(call.connection, run, isolated=call.isolated)
+        else:
+            job = build_probe_job(
+                call.connection, run, isolated=call.isolated, streams=call.streams, schema=call.schema
+            )
         self._running[tenant] += 1
         try:
             report = await self._host.run_in_worker(job, 2 * PROBE_TIMEOUT)
@@ -107,6 +162,16 @@ class ConnectionTester:
             problem = build_problem(422, "connection-failed", report.error or "the test was interrupted; try again")
             raise Refused(replace(problem, fault=report.fault))
         return replace(msgspec.convert(report.result, ConnectionTest), node=self._host.config.node.name)
+
+
+def _describe_optional_tls(info: ConnectionInfo, tls: str) -> Diagnosis:
+    owner = "" if info.tenant == DEFAULT else f" of the tenant {info.tenant}"
+    return Diagnosis(
+        check="connections",
+        state="warning",
+        what=f"{info.name}{owner} works with tls={tls}, but would also connect without TLS",
+        remedy="add it again with `collect connections add`, which stores that setting",
+    )
 
 
 def _may_work_elsewhere(problem: Problem) -> bool:

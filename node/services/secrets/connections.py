@@ -33,6 +33,7 @@ from node.core.scheduling.task import LiveTask
 from node.service import ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester, ProbeConnection
 from node.services.secrets.distribution import SecretDistribution, SecretValue
+from node.spec.connection_tls import NO_LOGIN_NOTE, may_require_tls, require_tls
 from node.spec.connections import (
     Connection,
     build_connection,
@@ -118,6 +119,10 @@ class ConnectionRoutes:
             known = (info.name for info in connections.values() if info.tenant == owner)
             remedy = suggest_closest_word(name, known, "`collect connections list` names them")
             raise build_not_found(f"the tenant {owner} has no connection {name[:64]!r}; {remedy}")
+        if "tls" in info.options:
+            with contextlib.suppress(Retryable):  # this node does not store it
+                options = self._host.secrets.read_connection(owner, name).spec.options
+                info = replace(info, tls_mode=options.get("tls", msgspec.UNSET))
         return self._add_holders(info)
 
     def _add_holders(self, info: ConnectionInfo) -> ConnectionInfo:
@@ -148,6 +153,9 @@ class ConnectionRoutes:
 
         With a token for the whole mesh, this allows the host and port for that connection alone. A replaced connection
         passes on nothing except its `nodes`.
+
+        Unless `tls` is given, the nodes sign in to a PostgreSQL or MySQL server on another host, and the connection
+        stores the strongest `tls` that works. `notes` then says so.
         """
         key = make_connection_key(owner, name)
         known = self._host.health.list_connections()
@@ -164,7 +172,28 @@ class ConnectionRoutes:
                 "too-many-connections",
                 f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first",
             )
-        return await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
+        change = await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
+        if may_require_tls(connection.info):
+            return await self._store_strongest_tls(request, change, connection.spec, known.get(key))
+        return change
+
+    async def _store_strongest_tls(
+        self, request: web.Request, added: ConnectionChange, spec: ConnectionSpec, before: ConnectionInfo | None
+    ) -> ConnectionChange:
+        """Try a connection that was just stored, and store it again if it can require TLS."""
+        key = make_connection_key(added.connection.tenant, added.connection.name)
+        version = self._distribution.catalog.get(key.encode())
+        tls = await self._tester.find_tls(added.connection)
+        if tls is None:
+            return replace(added, notes=[NO_LOGIN_NOTE])
+        is_overtaken = self._distribution.catalog.get(key.encode()) != version  # another request has changed it
+        if not tls or is_overtaken:
+            return added
+
+        spec, note = require_tls(spec, tls)
+        info = replace(added.connection, options=tuple(sorted(spec.options)), nodes=())
+        change = await self._publish_connection(request, Connection(info, spec), before)
+        return replace(change, warnings=list(dict.fromkeys([*added.warnings, *change.warnings])), notes=[note])
 
     @patch(
         "/v1/connections/{name}",
@@ -238,8 +267,16 @@ class ConnectionRoutes:
             warnings.append(f"the mesh has no node named {unknown}; one that joins with that name gets the connection")
         warnings += await self._host.rpc.call_local(CheckConnectionAddress(info))
 
+        change = await self._publish_connection(request, Connection(info, connection.spec), before)
+        return replace(change, warnings=[*warnings, *change.warnings])
+
+    async def _publish_connection(
+        self, request: web.Request, connection: Connection, before: ConnectionInfo | None
+    ) -> ConnectionChange:
+        info = connection.info
+        key = make_connection_key(info.tenant, info.name)
         record_change(request, before, {**msgspec.to_builtins(info), "credentials": MASK})
-        value = SecretValue(msgspec.json.encode(Connection(info, connection.spec)).decode())
+        value = SecretValue(msgspec.json.encode(connection).decode())
         change = await self._distribution.publish_change(
             key, value, info.limited_to, info, who=get_caller(request).name
         )
@@ -251,7 +288,7 @@ class ConnectionRoutes:
             nodes=change.nodes,
             failed=change.failed,
             pending=change.pending,
-            warnings=[*warnings, *change.warnings],
+            warnings=list(change.warnings),
         )
 
     async def _compare_with_last_version(
@@ -292,7 +329,7 @@ class ConnectionRoutes:
         force: Annotated[bool, Param("Remove it even if tasks use it.")] = False,
     ) -> ConnectionChange:
         """Remove a connection from all nodes. It is refused while unfinished or scheduled tasks use it."""
-        info = await self.get_connection(name, owner)
+        info = replace(await self.get_connection(name, owner), tls_mode=msgspec.UNSET)  # the catalog keeps `info`
         _protect_proxy(info, caller)
         key = make_connection_key(owner, name)
         if (tasks := await self._list_dependent_tasks(key)) and not force:

@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import quote, unquote, urlsplit
 
 from cyclopts import Parameter
@@ -45,6 +45,10 @@ from node.commands.terminal.text_files import read_text_file
 from node.spec.problems import redact_value
 from plugins.files.stores.schemes import get_store_option
 from plugins.shared.network.policy import CALLER_POLICY
+
+if TYPE_CHECKING:
+    from node.core.protocol.jobs import Job
+    from node.spec.connections import Connection
 
 Name = Annotated[str, Parameter(name="name", help="The name of the connection, as tasks write it.")]
 Owner = Annotated[str | None, Parameter(help="The tenant that owns the connection.")]
@@ -116,6 +120,7 @@ def add_connection(
     uses_file = bool(address) and _should_use_file(endpoint, is_local=is_local, needs_mesh=bool(nodes or tenant))
     spec = _complete_password(given, spec, uses_file=uses_file)
     if uses_file:
+        spec = _require_local_tls(name, spec)
         local.write_local_connections({**local.read_local_connections(), name: spec})
         return _print_local_change(local.check_local_connection(name, spec).info, "saved", output)
     change = call_mesh(
@@ -125,6 +130,26 @@ def add_connection(
         ),
     )
     return _print_change(change, "stored", output)
+
+
+def _require_local_tls(name: str, spec: ConnectionSpec) -> ConnectionSpec:
+    """Add the strongest `tls` that works from this host, as a node does for a connection of the mesh."""
+    from node.spec.connection_tls import NO_LOGIN_NOTE, choose_common_tls, may_require_tls, require_tls
+
+    connection = local.check_local_connection(name, spec)
+    if not may_require_tls(connection.info):
+        return spec
+    from node.execution.jobs.probe import build_tls_probe_job
+
+    try:
+        result = run_standard_loop(_run_probe(build_tls_probe_job(connection.info), connection))
+    except CommandError:
+        print(NO_LOGIN_NOTE, file=sys.stderr)
+        return spec
+    if tls := choose_common_tls([result.tls]):
+        spec, note = require_tls(spec, tls)
+        print(note, file=sys.stderr)
+    return spec
 
 
 def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file: bool) -> ConnectionSpec:
@@ -348,17 +373,21 @@ def _probe_connection(
 
 
 async def _probe_locally(name: str, *, streams: bool, schema: str) -> ConnectionTest:
+    from node.execution.jobs.probe import build_probe_job
+
+    connection = local.check_local_connection(name, _get_local_connection(name))
+    return await _run_probe(build_probe_job(connection.info, streams=streams, schema=schema), connection)
+
+
+async def _run_probe(job: "Job", connection: "Connection") -> ConnectionTest:
     from node.commands.local_job import open_job
     from node.core.protocol.jobs import JobStep
     from node.execution.host.secrets import build_connection_variable
-    from node.execution.jobs.probe import build_probe_job, probe_connection
+    from node.execution.jobs.probe import probe_connection
 
-    connection = local.check_local_connection(name, _get_local_connection(name))
-    job = build_probe_job(connection.info, streams=streams, schema=schema)
+    step = JobStep("connection", connection.info.name)
     config = load_node_config(None)
-    async with open_job(
-        job, config, build_connection_variable(connection), JobStep("connection", name), policy=CALLER_POLICY
-    ) as plugins:
+    async with open_job(job, config, build_connection_variable(connection), step, policy=CALLER_POLICY) as plugins:
         return await probe_connection(plugins)
 
 
@@ -418,4 +447,6 @@ def _print_local_change(info: ConnectionInfo, done: str, output: Output) -> int:
 
 
 def _print_change(change: ConnectionChange, done: str, output: Output) -> int:
+    for note in change.notes:
+        print(sanitize_text(note), file=sys.stderr)
     return print_node_results(change, done, output)

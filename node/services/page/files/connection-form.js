@@ -1,5 +1,6 @@
 // The fields of a connection, and the requests that save and test it. The wizard and the Connections view share them.
 
+import { say } from './act.js';
 import { Problem, ask, post, remove } from './api.js';
 import { CONNECTION_KINDS, findKind } from './catalog.js';
 import { h } from './dom.js';
@@ -226,7 +227,7 @@ export async function addConnection(form, tenant, taken) {
   if (taken.includes(target.name)) {
     throw new Problem({ status: 409, detail: `A connection named ${target.name} exists. Choose another name.` });
   }
-  const { connection } = await saveConnection(form, target);
+  const { connection, notes = [] } = await saveConnection(form, target);
   if (form.skipsTest) return connection;
   try {
     await testConnection(connection);
@@ -235,6 +236,7 @@ export async function addConnection(form, tenant, taken) {
     await remove(locateConnection(connection, '', { force: true }));
     throw error;
   }
+  for (const note of notes) say(`${connection.name}: ${note}`);
   return connection;
 }
 
