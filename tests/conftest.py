@@ -87,6 +87,16 @@ def _read_new_files_at_once() -> None:
     uploads.CLOSED_SECONDS = 0.0
 
 
+@pytest.fixture
+def made_up_servers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the nodes of this process from signing in to the host of a connection that is added."""
+
+    async def find_no_tls(*_: object) -> str:
+        return ""
+
+    monkeypatch.setattr("node.services.secrets.connection_tests.ConnectionTester.find_tls", find_no_tls)
+
+
 @pytest.fixture(scope="session")
 def installed_flights() -> None:
     install_flights()

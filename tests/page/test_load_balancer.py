@@ -30,7 +30,7 @@ listen mesh
 """
 VIEWS = ("tasks", "tables", "connections", "dead-letters", "alerts", "sites", "mesh", "settings/audit", "new")
 
-pytestmark = [pytest.mark.slow, needs_haproxy]
+pytestmark = [pytest.mark.slow, needs_haproxy, pytest.mark.usefixtures("made_up_servers")]
 
 
 @pytest.fixture(scope="module")

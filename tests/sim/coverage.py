@@ -139,7 +139,7 @@ def _patch_execution(hits: Hits) -> list[Patch]:
                 newer = tuple(job.token) > tuple(held.token)
                 hits["newer token taken over" if newer else "older token refused"] += 1
 
-    def revoke(self: Executor, keys: list[Any], token: Any, *, drain: bool) -> None:
+    def revoke(self: Executor, keys: list[Any], token: Any, *, drain: bool, finish: bool = False) -> None:
         for key in keys:
             held = self._leases.get(key)
             hits["older revoke refused"] += held is not None and tuple(held.token) > tuple(token)

@@ -236,9 +236,11 @@ def cancel_lets_run() -> list[Patch]:
     """A cancel ends the run in the ledger, but does not stop its executors."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def revoke(self: LeaseReclaimer, work: Any, *, drain: bool, keep_publishing: bool = False) -> None:
+        def revoke(
+            self: LeaseReclaimer, work: Any, *, drain: bool, keep_publishing: bool = False, finish: bool = False
+        ) -> None:
             if drain:
-                real(self, work, drain=drain, keep_publishing=keep_publishing)
+                real(self, work, drain=drain, keep_publishing=keep_publishing, finish=finish)
 
         return revoke
 

@@ -29,7 +29,7 @@ from node.commands.copy import files
 from node.commands.copy.arguments import DraftTask, Table, find_default_schema
 from node.commands.copy.functions import allow_functions, list_digests, locate_source
 from node.commands.copy.messages import CopyFailed, format_problems
-from node.commands.copy.report import describe_sink
+from node.commands.copy.report import locate_sink
 from node.commands.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.commands.copy.steps import allow_step_programs
 from node.commands.logins.local_connections import export_connections
@@ -144,7 +144,7 @@ class CopyJob:
         """
         name = str(self.task.name)
         if self.task.spec.has_one_result:  # all copies of lists have the same default name
-            name += f"-{files.hash_value([describe_sink(sink) for sink in self.task.spec.sink])}"
+            name += f"-{files.hash_value([locate_sink(sink) for sink in self.task.spec.sink])}"
         return files.locate_state_folder() / "names" / name
 
     @property

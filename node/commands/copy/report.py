@@ -17,6 +17,8 @@ from node.commands.copy.messages import format_message
 from node.commands.terminal.failures import sanitize_text
 from node.spec.addresses import find_url_table
 from plugins.caller import CALLER
+from plugins.shared.options.decoding import MASK
+from plugins.shared.options.url_masks import WEBHOOK_PLUGIN, mask_webhook_url
 from plugins.shared.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
@@ -138,11 +140,20 @@ def _create_progress() -> "Progress":
 
 def _name_stream(stream: "InspectedStream") -> str:
     sink = stream.sinks[0].table
-    return stream.name or str(sink.get("table") or sink.get("collection") or describe_sink(sink).rpartition("/")[2])
+    place = describe_sink(sink).removesuffix(f"/{MASK}")
+    return stream.name or str(sink.get("table") or sink.get("collection") or place.rpartition("/")[2])
 
 
 def describe_sink(table: Mapping[str, Any]) -> str:
+    """Name the place where a sink writes, for people. Of a webhook it is only the server: the path may be a token."""
+    place = locate_sink(table)
+    return mask_webhook_url(place) if table["plugin"] == WEBHOOK_PLUGIN and "://" in place else place
+
+
+def locate_sink(table: Mapping[str, Any]) -> str:
     """Name the place where a sink writes one stream, such as "table sales.orders of ADDRESS". `table`: its options."""
+    if isinstance(table.get("url"), dict):
+        return f"the URL in the secret {table['url']['secret']}"
     if table["plugin"] == CALLER:
         return "an Arrow stream"
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")

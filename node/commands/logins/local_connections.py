@@ -153,9 +153,8 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
     unknown = [option for option in info.options if not (option == "tls" and info.tls_mode)]
     if withheld := [*unknown, *(f"the TLS {file}" for file in info.tls)]:
         print_warning(f"the mesh does not hand out {', '.join(withheld)} of the connection {name}; if needed, {remedy}")
-    options = (
-        {"tls": info.tls_mode or "verify"} if "tls" in info.options else {}
-    )  # never weaker than what the mesh uses
+    # Never weaker than what the mesh uses.
+    options = {"tls": info.tls_mode or "verify"} if "tls" in info.options else {}
     return check_local_connection(name, ConnectionSpec(url=info.url, options=options, proxy=info.proxy), tenant)
 
 

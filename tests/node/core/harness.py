@@ -262,6 +262,13 @@ class CoreHarness:
         facts = submission.tasks.get(place)
         return merge.pick_run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
 
+    def take_stops(self) -> list[Job]:
+        """Return the running jobs that were asked to stop or to finish since the last call."""
+        keys = dict.fromkeys([*(key for key, _ in self.stops), *self.finishes])
+        self.stops.clear()
+        self.finishes.clear()
+        return [self.jobs[key] for key in keys if key in self.jobs]
+
     def run_state(self, task: str, run: str = FIRST_RUN) -> str:
         """The state of a run in the ledger; "" if it is not there yet."""
         submission, place = self.locate_task(task)

@@ -68,9 +68,8 @@ def advance_and_obey_stops(harnesses: list[CoreHarness], seconds: int, **faults:
     for _ in range(2 * seconds):
         advance_all(harnesses, 0.5, **faults)
         for harness in harnesses:
-            while harness.stops:
-                if (job := harness.jobs.get(harness.stops.pop()[0])) is not None:
-                    harness.end_job(job, "stopped")
+            for job in harness.take_stops():
+                harness.end_job(job, "stopped")
 
 
 def test_a_drained_node_keeps_its_copies_until_the_new_replicas_have_them() -> None:

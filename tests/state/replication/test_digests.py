@@ -79,6 +79,7 @@ def test_strays_that_the_replicas_have_are_seldom_offered_and_not_answered() -> 
     (a,) = make_quiet_mesh("a", routine_digests=4)
     for _ in range(30):
         a.submit(make_spec())
+        a.end_job(a.only_job("solo"))  # its slot would wait for it
     harnesses = [a, *(CoreHarness(name) for name in "bcde")]
     for harness in harnesses:
         harness.set_members(*map(make_member, "abcde"))

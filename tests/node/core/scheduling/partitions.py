@@ -50,10 +50,8 @@ class PartitionedMesh:
 
     @staticmethod
     def obey_stops(harness: CoreHarness) -> None:
-        stops, harness.stops = harness.stops, []
-        for key, _ in stops:
-            if key in harness.jobs:
-                harness.end_job(harness.jobs[key], "stopped", position=0)
+        for job in harness.take_stops():
+            harness.end_job(job, "stopped", position=0)
 
     def find_running_jobs(self) -> dict[JobKey, list[str]]:
         nodes_by_job: dict[JobKey, list[str]] = {}

@@ -6,7 +6,6 @@ import pytest
 from gossip.member import Member
 from node.core.departure import begin_finishing, has_running_jobs
 from node.core.protocol import messages
-from node.core.protocol.jobs import JobKey
 from node.core.scheduling.handover import DEFAULT_CALL_SECONDS, MAX_CLOSING_SECONDS
 from state.merge import merge_live_shards
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
@@ -46,19 +45,11 @@ def set_drained(harnesses: list[CoreHarness], drained: CoreHarness | None) -> No
     deliver_messages(*harnesses)
 
 
-def take_stops(harness: CoreHarness) -> set[JobKey]:
-    """Return the running jobs that were asked to commit and stop since the last call."""
-    keys = {*harness.finishes, *(key for key, drain in harness.stops if drain)}
-    harness.stops.clear()
-    harness.finishes.clear()
-    return keys & harness.jobs.keys()
-
-
 def obey_stops(harnesses: list[CoreHarness], seconds: float, *, commit_seconds: float) -> int:
     """Let each job that is asked to stop commit ten more records. Returns the position of the sink."""
     position = 0
     for _ in range(round(seconds / commit_seconds)):
-        stopping = [(harness, harness.jobs[key]) for harness in harnesses for key in take_stops(harness)]
+        stopping = [(harness, job) for harness in harnesses for job in harness.take_stops()]
         advance_all(harnesses, commit_seconds)
         assert sum(len(harness.jobs) for harness in harnesses) <= 1, "two nodes read the source at once"
         for harness, job in stopping:
@@ -126,8 +117,8 @@ def test_a_slot_that_nobody_takes_runs_its_jobs_again() -> None:
     for _ in range(round(MAX_CLOSING_SECONDS) + 8):
         advance_all(harnesses, 1.0, lose=messages.Handover)
         for harness in harnesses:
-            for key in take_stops(harness):
-                harness.end_job(harness.jobs[key], "stopped", position=10)
+            for job in harness.take_stops():
+                harness.end_job(job, "stopped", position=10)
     assert find_steward(harnesses, task) is steward
     assert [job.resume for harness in harnesses for job in harness.jobs.values()] == [10]
 

@@ -115,14 +115,17 @@ def test_a_failed_check_saves_a_small_batch(error: Answer, size: int) -> None:
 
 
 @ERRORS
-def test_scattered_bad_ids_and_lone_tasks_need_no_check(error: Answer) -> None:
+def test_scattered_bad_ids_need_no_check_and_a_lone_one_only_for_its_login(error: Answer) -> None:
     world = CheckedWorld()
     world.answer = lambda request: error if request.number in (5, 50, 95) else None
     tasks = world.submit(400, retry=TWICE)
     world.run(15)
-    tasks += world.submit_ids(range(5, 6), batch="")
-    world.run(4)
-    assert (world.count_states(tasks), world.checks) == ({"succeeded": 397, "failed": 4}, [])
+    assert (world.count_states(tasks), world.checks) == ({"succeeded": 397, "failed": 3}, [])
+
+    may_be_rotation = error is BAD_LOGIN
+    lone = world.submit_ids(range(5, 6), batch="")
+    world.run(10 if may_be_rotation else 4)
+    assert (world.count_states(lone), bool(world.checks)) == ({"failed": 1}, may_be_rotation)
 
 
 @ERRORS

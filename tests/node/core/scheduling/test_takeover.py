@@ -308,9 +308,8 @@ def test_a_leaving_node_gives_its_slots_away_and_a_stable_one_gets_them_back() -
     for _ in range(5):
         advance_all(harnesses, 1.0)
         for harness in harnesses:  # a slot waits for its jobs
-            for key in harness.jobs.keys() & {key for key, _ in harness.stops}:
-                harness.end_job(harness.jobs[key], "stopped")
-            harness.stops.clear()
+            for job in harness.take_stops():
+                harness.end_job(job, "stopped")
     assert {task: find_steward(harnesses, task).name for task in ids} == before
 
 

@@ -11,7 +11,7 @@ from tests.node.running import RunningNode, module_node
 
 __all__ = ["module_node"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.usefixtures("made_up_servers")]
 
 
 def test_a_run_is_partial_and_its_retry_skips_what_is_published(node: RunningNode) -> None:

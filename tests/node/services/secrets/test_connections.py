@@ -22,7 +22,7 @@ from tests.support.connections import DISCARD, PASSWORD, create_shop, describe, 
 __all__ = ["node", "owner"]
 
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("made_up_servers")]
 TOKEN = "token-of-the-crm"
 ORDERS = {"table": "orders"}
 

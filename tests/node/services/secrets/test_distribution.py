@@ -12,7 +12,7 @@ from node.security.data_keys import load_secrets_cipher
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("made_up_servers")]
 
 
 def write_secret_file(root: Path, node: str, name: str, value: str) -> None:
