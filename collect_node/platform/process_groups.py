@@ -18,11 +18,12 @@ class OwnGroup:
 
     def __init__(self) -> None:
         if sys.platform != "win32":
-            import subprocess
+            from subprocess import DEVNULL, PIPE, Popen
 
-            os.setsid()
+            if os.getsid(0) != os.getpid():  # an earlier attempt may have failed after this
+                os.setsid()
             command = [sys.executable, "-I", "-S", "-c", _GUARD]
-            self._guard = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL)  # noqa: S603
+            self._guard = Popen(command, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL)  # noqa: S603 -- our own program
             assert self._guard.stdin is not None
             os.register_at_fork(after_in_child=self._guard.stdin.close)  # a fork would keep the pipe open
 

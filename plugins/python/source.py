@@ -26,7 +26,7 @@ from collect_node.plugin import (
 )
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import ROWS_DIFFER, RowsDiffer, RowSegments
-from plugins.shared.open_calls import open_calls, wait_for_stop
+from plugins.shared.open_calls import open_calls
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
 from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.records.json_batches import convert_inferred_fields
@@ -179,7 +179,7 @@ class PythonSource(Source[PythonSourceOptions]):
                     break
                 if may_stop:
                     calls.end_call(segments)
-                    await wait_for_stop()
+                    await calls.wait_for_stop()
         finally:
             calls.end_call(segments)
             await call.close()

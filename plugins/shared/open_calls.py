@@ -33,7 +33,7 @@ class OpenCalls(msgspec.Struct):
 
     async def __aenter__(self) -> None:
         if self.closed_at is not None:
-            await wait_for_stop()
+            await self.wait_for_stop()
         self.callers.add(asyncio.current_task())
 
     async def __aexit__(self, *_: object) -> None:
@@ -41,14 +41,26 @@ class OpenCalls(msgspec.Struct):
         self.ended_at = time.monotonic()
 
     async def begin_call(self, caller: object) -> None:
-        """Mark a call that outlasts one step of an asyncio task. It never returns if the job must finish."""
+        """Mark a call that outlasts one step of an asyncio task. A job that must finish waits here."""
         if self.closed_at is not None:
-            await wait_for_stop()
+            await self.wait_for_stop()
         self.callers.add(caller)
 
     def end_call(self, caller: object) -> None:
         self.callers.discard(caller)
         self.ended_at = time.monotonic()
+
+    async def wait_for_stop(self) -> None:
+        """Wait until the job is stopped, which cancels the wait.
+
+        A task that the job has started for all jobs, such as a sign-in, is not cancelled. It goes on after `reopen`.
+        """
+        while self.closed_at is not None:  # noqa: ASYNC110 -- an event for each small task would cost more
+            await asyncio.sleep(SETTLE_SECONDS)
+
+    def reopen(self) -> None:
+        """Call it when the job has ended."""
+        self.closed_at = None
 
     def close(self) -> None:
         """Let no further call begin."""
@@ -58,11 +70,6 @@ class OpenCalls(msgspec.Struct):
     def is_settled(self) -> bool:
         """Whether a stop would now repeat no call."""
         return not self.callers and time.monotonic() - self.ended_at >= SETTLE_SECONDS
-
-
-async def wait_for_stop() -> None:
-    """Wait until the job is stopped, which cancels the wait."""
-    await asyncio.Future()
 
 
 UNTRACKED_CALLS = OpenCalls()

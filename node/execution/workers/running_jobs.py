@@ -36,8 +36,8 @@ class RunningJobs:
         self._shapes: OpenShapes | None = None
         self._bundle_numbers: dict[JobKey, int] = {}
         """The number of the bundle of each job that is still in one."""
-        self._finishing: dict[JobKey, JobControl] = {}
-        """The jobs that must finish, and still wait for their open calls."""
+        self._finishing: dict[JobControl, JobKey] = {}
+        """The jobs that must finish."""
         self._successes = BundleSuccesses(lambda progress: send(progress, True))
         self._tasks = TaskSet()
 
@@ -83,16 +83,16 @@ class RunningJobs:
         """Let the job begin no further call, and drain it when its open ones have ended."""
         if job := self._runs.get(key) or self._small_tasks.get(key):
             job.control.calls.close()
-            self._finishing[key] = job.control
-            self._drain_if_settled(key)
+            self._finishing[job.control] = key
+            self._drain_if_settled(key, job.control)
 
-    def _drain_if_settled(self, key: JobKey) -> None:
+    def _drain_if_settled(self, key: JobKey, control: JobControl) -> None:
         job = self._runs.get(key) or self._small_tasks.get(key)
-        if job is None or job.control is not self._finishing[key]:  # it has ended, and may have been leased again
-            del self._finishing[key]
-        elif job.control.calls.is_settled:
-            del self._finishing[key]
-            job.control.request_stop(StopReason.DRAIN)  # at once, or it might get a connection and send its request
+        if job is None or job.control is not control:  # it has ended, and may have been leased again
+            del self._finishing[control]
+            control.calls.reopen()
+        elif control.stop_reason is None and control.calls.is_settled:
+            control.request_stop(StopReason.DRAIN)  # at once, or it might get a connection and send its request
             self._send(CallsEnded(key), False)
 
     def set_rate(self, key: JobKey, rate: float) -> None:
@@ -108,8 +108,8 @@ class RunningJobs:
         for task in self._small_tasks.values():
             if task.timeout is not None:
                 enforce_deadline(task.control, task.started_at + task.timeout, now)
-        for key in list(self._finishing):
-            self._drain_if_settled(key)
+        for control, key in list(self._finishing.items()):
+            self._drain_if_settled(key, control)
         if self._shapes is not None:
             self._shapes.drop_expired()
 
