@@ -265,12 +265,9 @@ class LogAhead(Permanent):
     """The source has discarded changes that this task once confirmed, but that its sink does not have."""
 
 
-FULL_SERVER_DELAY = 2.0
-FULL_SERVER_SECONDS = 300.0
-"""How often and for how long a task tries again if its server has no free connection."""
+class ServerFull(Retryable):
+    """Internal. A server has answered "too many connections". The task waits for five minutes, and uses no attempt."""
 
-
-def build_full_server_error(message: str) -> Retryable:
-    """Return the error for "too many connections". It is only a wait, and uses up no attempt."""
-    remedy = "raise the server's limit of connections, or run fewer shards at once"
-    return Retryable(message, code="busy", after=FULL_SERVER_DELAY, give_up_after=FULL_SERVER_SECONDS, remedy=remedy)
+    def __init__(self, message: str) -> None:
+        remedy = "raise the server's limit of connections, or run fewer shards at once"
+        super().__init__(message, code="busy", after=2.0, give_up_after=300.0, remedy=remedy)

@@ -22,7 +22,7 @@ from collect_node._data import ordering
 from collect_node._data.exact_json import JsonText, from_json, to_json
 from collect_node._data.types import INTEGER_RANGES, Field, Type
 from collect_node._data.values import shorten_float32
-from collect_node._plugin.errors import NOT_ADMITTED, build_full_server_error
+from collect_node._plugin.errors import NOT_ADMITTED, ServerFull
 from collect_node._plugin.remedies import Phrase, Remedy
 from collect_node._plugin.time_zones import UTC, repeats_hours
 from collect_node.grouping import group_by
@@ -678,7 +678,7 @@ class Mysql(ServerDatabase):
 
         # 1226 also reports the other limits of a user, which last for an hour.
         if number in (1040, 1203) or (number == 1226 and "max_user_connections" in str(error)):
-            return build_full_server_error(f"{self.label}: {error.args[-1]}")
+            return ServerFull(f"{self.label}: {error.args[-1]}")
         if number in _READ_ONLY_ERRORS or (number == _PREVENTED_BY_OPTION and "read-only" in str(error)):
             return self._handle_read_only(str(error.args[-1]))
 

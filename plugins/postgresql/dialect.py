@@ -24,7 +24,7 @@ from collect_node._data.exact_json import from_json
 from collect_node._data.text_times import has_zone
 from collect_node._data.types import Field, Type
 from collect_node._data.values import ZERO_DATE, shorten_float32
-from collect_node._plugin.errors import NOT_ADMITTED, build_full_server_error
+from collect_node._plugin.errors import NOT_ADMITTED, ServerFull
 from collect_node._plugin.time_zones import UTC
 from collect_node.plugin import CollectError, Permanent, Record, Retryable
 from plugins.postgresql import copy as postgresql_copy
@@ -554,7 +554,7 @@ class Postgresql(ServerDatabase):
             return self._build_error("the server has closed the connection", *_ERRORS["08"])
 
         if state == _TOO_MANY_CONNECTIONS or (state == _PROTOCOL_VIOLATION and _POOLER_IS_FULL in str(error)):
-            return build_full_server_error(f"{self.label}: {error}")
+            return ServerFull(f"{self.label}: {error}")
         if state == LOCK_TIMEOUT:
             self._blocked = True
             return build_lock_wait_error(f"{self.label}: another transaction holds a lock that this one needs")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from collect_node._data.exact_json import to_json
-from collect_node._plugin.errors import NOT_ADMITTED, READ_ONLY, build_full_server_error
+from collect_node._plugin.errors import NOT_ADMITTED, READ_ONLY, ServerFull
 from collect_node._plugin.options import Secret, about, check_driver_url
 from collect_node._plugin.remedies import THE_URL
 from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOptions, Record, Retryable, Source
@@ -218,7 +218,7 @@ def _translate_error(error: Exception, options: RedisOptions) -> CollectError:  
         case errors.NoPermissionError():
             return Permanent(f"{server}: {error}", code="permission")
         case errors.ConnectionError() if "max number of clients reached" in str(error):
-            return build_full_server_error(f"{server}: {error}")
+            return ServerFull(f"{server}: {error}")
         case errors.ConnectionError() | errors.TimeoutError() | OSError():
             reason = re.sub(r"^Error \d+ connecting to \S+ ", "", str(error)).rstrip(".")
             return Retryable(

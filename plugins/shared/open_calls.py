@@ -55,7 +55,7 @@ class OpenCalls(msgspec.Struct):
 
         A task that the job has started for all jobs, such as a sign-in, is not cancelled. It goes on after `reopen`.
         """
-        while self.closed_at is not None:  # noqa: ASYNC110 -- an event for each small task would cost more
+        while self.closed_at is not None:  # an event for each small task would cost more
             await asyncio.sleep(SETTLE_SECONDS)
 
     def reopen(self) -> None:

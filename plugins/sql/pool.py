@@ -9,13 +9,18 @@ PgBouncer, it must not expect any state of a session to outlive its transaction.
 shuts down, so the node's limit on running shards bounds their number.
 
 A connection returns to the pool only if it is open, outside of a transaction, and was not interrupted.
+
+If the server is full, the connections of this process may be the reason: a task may need one of each of two pools, or
+several tasks may run at once. So the pools of one database then close their idle connections, and take turns.
 """
 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
+from weakref import WeakSet
 
+from collect_node._plugin.errors import ServerFull
 from plugins.shared.concurrency import TaskSet
 from plugins.shared.network.pools import Pool
 from plugins.sql.database import Database, build_lock_wait_error
@@ -38,6 +43,11 @@ SCOPE_LINGER = 0.05
 """Both limits for the source of a scope. Hundreds may follow each other, each with a database on one server."""
 MAX_WAIT = 120.0
 """Seconds that a sink waits for a connection before its shard is scheduled again."""
+FULL_SERVER_WAIT = 3.0
+FULL_SERVER_PAUSE = 0.5
+"""For how long and how often a pool tries a full server again, before its job gives up its attempt and waits."""
+
+_pools: WeakSet["ConnectionPool"] = WeakSet()
 
 
 class PooledConnection(NamedTuple):
@@ -58,7 +68,7 @@ class ConnectionPool(Pool):
     ) -> None:
         self._linger_seconds = linger
         self._connect = connect
-        self._label = label
+        self.label = label
         self._places = asyncio.Semaphore(MAX_CONNECTIONS) if bounded else None
         self._idle: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closing = TaskSet()
@@ -68,6 +78,7 @@ class ConnectionPool(Pool):
         self._unused_since: float | None = None
         """The monotonic time at which `LINGER` has ended, unless there has been a user since."""
         self._is_used_regularly = False
+        _pools.add(self)
 
     def add_user(self) -> None:
         """Count a source or a sink that may need connections until `remove_user`."""
@@ -96,16 +107,36 @@ class ConnectionPool(Pool):
         """Lend the connection that was used last, or a new one. Call `release` afterwards, even if it has broken."""
         await self._wait_for_place()
         try:
-            while self._idle:
-                connection, timer = self._idle.popitem()
-                timer.cancel()
-                if connection.db.is_reusable and max(time.monotonic(), self._expired_until) < connection.expires:
-                    return connection
-                self._discard_connection(connection)
-            return PooledConnection(await self._connect(), time.monotonic() + MAX_LIFETIME)
+            return await self._find_connection()
         except BaseException:
             self._free_place()
             raise
+
+    async def _find_connection(self) -> PooledConnection:
+        gives_up_at = time.monotonic() + FULL_SERVER_WAIT
+        while True:
+            try:
+                return self._take_idle() or PooledConnection(await self._connect(), time.monotonic() + MAX_LIFETIME)
+            except ServerFull:
+                if time.monotonic() > gives_up_at:
+                    raise
+            for pool in _pools:
+                if pool is not self and pool.label == self.label:
+                    pool.discard_idle()
+            await asyncio.sleep(FULL_SERVER_PAUSE)
+
+    def _take_idle(self) -> PooledConnection | None:
+        while self._idle:
+            connection, timer = self._idle.popitem()
+            timer.cancel()
+            if connection.db.is_reusable and max(time.monotonic(), self._expired_until) < connection.expires:
+                return connection
+            self._discard_connection(connection)
+        return None
+
+    def discard_idle(self) -> None:
+        for connection in list(self._idle):
+            self._discard_connection(connection)
 
     def release(self, connection: PooledConnection) -> None:
         self._free_place()
@@ -123,8 +154,7 @@ class ConnectionPool(Pool):
 
     async def close(self) -> None:
         """Close the idle connections."""
-        for connection in list(self._idle):
-            self._discard_connection(connection)
+        self.discard_idle()
         await asyncio.gather(*self._closing)
 
     async def _wait_for_place(self) -> None:
@@ -134,7 +164,7 @@ class ConnectionPool(Pool):
                     await self._places.acquire()
             except TimeoutError:
                 busy = f"other tasks have used all {MAX_CONNECTIONS} connections of this worker for {MAX_WAIT:g} s"
-                raise build_lock_wait_error(f"{self._label}: {busy}") from None
+                raise build_lock_wait_error(f"{self.label}: {busy}") from None
 
     def _free_place(self) -> None:
         if self._places is not None:

@@ -141,16 +141,29 @@ async def test_a_connection_that_is_used_again_and_again_is_closed_after_its_lif
     await wait_until_closed(base)
 
 
-async def test_too_many_connections_use_up_no_attempt(base: ScratchDatabase, shared: dict[Any, Any]) -> None:
+async def test_too_many_connections_use_up_no_attempt(
+    base: ScratchDatabase, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool, "LINGER", 600)
+    monkeypatch.setattr(pool, "MAX_LIFETIME", 600)
     user = f"few_{uuid.uuid4().hex[:8]}"
     if base.url.startswith("postgresql"):
         base.run(f"CREATE ROLE {user} LOGIN PASSWORD 'secret' CONNECTION LIMIT 1")
     else:
         base.run(f"CREATE USER {user}@localhost IDENTIFIED BY 'secret' WITH MAX_USER_CONNECTIONS 1")
         base.run(f"GRANT SELECT ON *.* TO {user}@localhost")
-    limited = ScratchDatabase(str(URL(base.url).with_user(user).with_password("secret")))
-    context = build_context(limited, shared, table="t")
+    context = build_context(base, shared, table="t")
+    url = str(URL(base.url).with_user(user))
+    context = replace(context, options=replace(context.options, url=url, password="secret"))
+
+    # The connections of this process do not stand in its own way.
+    monkeypatch.setattr(pool, "FULL_SERVER_WAIT", 60)
+    await use_session(context, target="t")
+    await use_session(context, target="")
+    await asyncio.gather(*(use_session(context, target="t") for _ in range(2)))
+
     async with await connect_database(context):
+        monkeypatch.setattr(pool, "FULL_SERVER_WAIT", 0)
         with pytest.raises(Retryable, match="raise the server's limit of connections") as refused:
             await connect_database(context)
     assert refused.value.give_up_after == 300
