@@ -2,6 +2,9 @@
 
 A job that writes `users-$(date +%F).csv` has a new task and an empty sink in each call, so neither knows which columns
 are new. This record belongs to the source and the transforms, and a new task begins with it.
+
+Other transforms have no record yet. They may be an edit that masks one more column, so they begin with the columns that
+all records of the source have in common.
 """
 
 from pathlib import Path
@@ -30,7 +33,7 @@ def recall_known_columns(call: CopyCall) -> BoundNames:
         return BoundNames()
     path = _locate_record(call)
     try:
-        return BoundNames(columns=_read_record(path))
+        return BoundNames(columns=_read_record(path) or _read_common_columns(path.parent))
     except (OSError, msgspec.DecodeError) as error:
         raise UsageError(
             f"cannot read the known columns in {path} ({error}), so new ones cannot be held back; "
@@ -72,6 +75,15 @@ def _read_record(path: Path) -> Fields:
         return {}
 
 
+def _read_common_columns(folder: Path) -> Fields:
+    first, *others = [_read_record(path) for path in folder.glob("*.json")] or [{}]
+    return {
+        table: [column for column in columns if all(column in other[table] for other in others)]
+        for table, columns in first.items()
+        if all(table in other for other in others)
+    }
+
+
 def _locate_record(call: CopyCall) -> Path:
     spec = call.job.task.spec
     options = drop_operational_options(call.registry.find_plugin("source", spec.source["plugin"]), spec.source)
@@ -80,5 +92,5 @@ def _locate_record(call: CopyCall) -> Path:
     # A daily job often names its day in a filter, which changes no column.
     steps = [{name: value for name, value in step.items() if name != "where"} for step in list_all_transforms(spec)]
     is_sample = spec.limit is not None  # it may lack the rare fields of the whole source
-    key = files.hash_value([locate_endpoint(spec.source), selection, steps, is_sample])
-    return files.locate_state_folder() / "columns" / key
+    source = files.hash_value([locate_endpoint(spec.source), selection, is_sample])
+    return files.locate_state_folder() / "columns" / source / f"{files.hash_value(steps)}.json"

@@ -39,6 +39,16 @@ def test_a_daily_file_gets_a_new_column_only_once_it_is_accepted():
     assert "ada@x" in Path("4.csv").read_text()
 
 
+def test_masking_one_new_column_does_not_release_another():
+    read_result("shop.db", "1.csv", *USERS)
+    migrate()
+    query_sqlite(SHOP, "ALTER TABLE users ADD phone TEXT; UPDATE users SET phone = '555'")
+    both = 'transform=[{"plugin": "fields", "mask": {"email": "redact", "phone": "redact"}}]'
+
+    assert "held back: email_before" in str(read_result("shop.db", "2.csv", "--table", "users", "--set", both).warnings)
+    assert Path("2.csv").read_text().split() == ["id,email,phone", "1,***,***"]
+
+
 def test_a_daily_database_gets_no_new_table_or_column():
     read_result("shop.db", "1.db", *MASK)
     migrate()
@@ -61,7 +71,7 @@ def test_a_daily_folder_of_targets_gets_no_new_column():
 
 def test_another_source_has_its_own_first_run_and_a_damaged_record_stops_the_copy():
     read_result("shop.db", "1.csv", *USERS)
-    [record] = (locate_state() / "columns").iterdir()
+    [record] = (locate_state() / "columns").glob("*/*")
     query_sqlite(SHOP, "CREATE TABLE staff (email TEXT, desk INT); INSERT INTO staff VALUES ('bo@x', 7)")
     assert read_result("shop.db", "staff.csv", "--table", "staff", *MASK).warnings == []
 
