@@ -83,12 +83,15 @@ class RoutedConnector(aiohttp.TCPConnector):
 
     async def _wait_for_available_connection(self, *given: Any, **named: Any) -> None:
         # The server has not been asked yet. So the wait does not count as its time, and a planned stop may end it.
-        callers = open_calls.get().callers
-        waiting = callers & {asyncio.current_task()}
-        callers -= waiting
+        calls = open_calls.get()
+        waiting = calls.callers & {asyncio.current_task()}
+        calls.callers -= waiting
         with pause_timeout():
             await super()._wait_for_available_connection(*given, **named)
-        callers |= waiting
+            if waiting and calls.closed_at is not None:
+                self._release_waiter()  # the free connection goes to the next in line, which may be a sink
+                await calls.wait_for_stop()
+        calls.callers |= waiting
 
     async def _create_direct_connection(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
         if self._route.tunnel is None or not self.is_routed(req.url):

@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import signal
+import sys
 from collections import Counter
 
 import pytest
@@ -130,6 +131,37 @@ async def test_open_calls_end_and_no_other_begins(tmp_path, api):
         for task in functions:
             assert (await wait_for_end(node, task.id)).state == "succeeded"
     assert (len(api.posts), api.list_repeated()) == (50 + 1 + 40, [])
+
+
+@pytest.mark.core
+async def test_a_step_and_the_requests_of_a_list_are_not_repeated(tmp_path, api):
+    post = tmp_path / "post"
+    post.write_text(f"#!{sys.executable}\nimport sys, urllib.request\nurllib.request.urlopen(sys.argv[1], b'')\n")
+    post.chmod(0o755)
+    async with build_mesh(tmp_path, "a", f'[resources]\nworkers = 1\n[exec.programs]\npost = ["{post}"]\n') as mesh:
+        [node] = mesh.nodes
+        steps = [{"program": "post", "args": [f"{api.url}/steps/{number}"]} for number in range(2)]
+        tasks = [await submit_task(node, {"steps": steps})]
+        await submit_posts(node, api, 14)
+        await api.wait_for_posts(1 + 14)
+
+        # Two of its requests get a connection, and the others wait for one.
+        targets = {"values": [{"id": f"t{number}"} for number in range(6)], "one_result": True}
+        listed = api.build_task("{target.id}") | {"targets": targets, "sink": {"plugin": "jsonl", "path": "list"}}
+        tasks.append(await submit_task(node, listed))
+        await api.wait_for_posts(1 + 16)
+
+        node.send_signal(signal.SIGTERM)
+        await wait_until_stopping(node)
+        await asyncio.sleep(1)
+        api.may_answer.set()
+        assert await node.wait_for_exit() == 0
+        assert api.posts.total() == 1 + 16
+
+        await node.start()
+        for task in tasks:
+            assert (await wait_for_end(node, task.id)).state == "succeeded"
+    assert (len(api.posts), api.list_repeated()) == (2 + 14 + 6, [])
 
 
 async def test_a_drain_waits_longer_than_a_stop(tmp_path, api):

@@ -841,7 +841,7 @@ class ResultRecorder:
         nowhere else, so the shards that have one come before all others.
         """
         shards = run.shards.list_begun_shards()
-        if run.step.error:
+        if run.step.error or (run.phase == "steps" and run.step.position):
             shards = [run.step, *shards]
         shards.sort(key=lambda shard: (not _has_gap(shard), shard.state == "pending", shard.position is None))
         live = ((shard.key, shard.to_progress(run.token)) for shard in shards if _has_progress(shard))

@@ -143,9 +143,9 @@ class LiveRun:
         for key, ended in facts.ended.items():
             if key in self.shards:
                 self.shards[key].restore_outcome(ended)
-        for key, live in merge.merge_live_shards(facts).items():
-            if key in self.shards:
-                self.shards[key].restore_progress(live)
+        progress = dict(merge.merge_live_shards(facts))
+        for key in [key for key in progress if key in self.shards]:
+            self.shards[key].restore_progress(progress.pop(key))
         self.letter_count = len([i for i in facts.letters if i not in facts.cleared])
 
         self.advance_phase()
@@ -153,6 +153,8 @@ class LiveRun:
             self.published = fact.published
             self.cursor = fact.cursor
             self.begin_steps(fact.loaded)
+            if self.step.key in progress:
+                self.step.position = progress[self.step.key].position  # the number of steps that have succeeded
         self.maybe_published = self.phase == "publish"
 
     def record_takeover(self, takeover: model.Takeover) -> None:
