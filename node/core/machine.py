@@ -57,6 +57,7 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
         slots: The number of slots per region, the same on all its nodes. Only the simulator uses fewer than `SLOTS`.
         concurrency: The number of long jobs, such as shards, that this node runs at once. It is also the number of its
             `Places` for short jobs.
+        connections: The most connections that its workers open to one host for tasks without a `rate_key`.
         far_interval: The seconds between digests to a node in another region.
         routine_digests: See `ROUTINE_DIGESTS`. Only the simulator uses fewer, so that its meshes behave like large
             ones.
@@ -68,6 +69,7 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     replicas: int = 3
     slots: int = SLOTS
     concurrency: int = 8
+    connections: float = math.inf
     far_interval: float = FAR_INTERVAL
     routine_digests: int = ROUTINE_DIGESTS
     ownership: OwnershipConfig = OwnershipConfig()
@@ -147,6 +149,7 @@ class Core:
         self.executor = Executor(
             me,
             concurrency=config.concurrency,
+            connections=config.connections,
             steward_of=self.find_task_steward,
             permits=RunPermits(config.leases.ttl),
         )

@@ -54,6 +54,7 @@ from node.spec.streams import is_log_sink, would_upsert_by_batch_key
 from plugins.catalog.capabilities import ReadsOffsets
 from plugins.catalog.entry_points import read_own_version
 from plugins.catalog.registry import Registry, UnknownPlugin
+from plugins.http.session import CONNECTIONS_PER_HOST
 from plugins.shared.network.net import NetworkRules
 from sharding.ownership import OwnershipConfig
 from state.replication.antientropy import FAR_INTERVAL
@@ -275,6 +276,7 @@ def _build_core(
         region=config.node.region,
         replicas=config.state.replicas,
         concurrency=config.resources.concurrency,
+        connections=CONNECTIONS_PER_HOST * config.resources.workers,
         far_interval=1.0 if is_local else FAR_INTERVAL,
         ownership=msgspec.structs.replace(ownership, region_takeover=config.state.region_takeover),
         leases=LeaseConfig.local() if is_local else LeaseConfig(),

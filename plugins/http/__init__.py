@@ -50,6 +50,7 @@ Below them:
     redirects   which redirects are followed, and what their targets may see
     fetch       a response, after its redirects and within the size limits
     exchange    one request with its time limit, and its errors
+    host_queue  the requests that wait for the connections to one host
     timer       stops the timeout of a request while the node itself makes it wait
     buffering   bounds the memory of the bodies that arrive at the same time
     session     the pooled HTTP session of a process, and the limits on requests

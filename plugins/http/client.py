@@ -15,6 +15,7 @@ from plugins.http.answer import classify_response, is_success
 from plugins.http.buffering import body_room
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_response_size, read_body
+from plugins.http.host_queue import NO_QUEUE, find_queue
 from plugins.http.request import HttpRequest
 from plugins.http.session import RateLimited, RequestTurn, require_session
 from plugins.http.sign_in import Auth, Credentials, LoginRefusal, get_auth_session
@@ -148,11 +149,13 @@ class HttpClient:
         session = require_session(self.context)
         request = limit_response_size(request, self.context)
         calls = open_calls.get() if self._reads_rows else UNTRACKED_CALLS
+        # A `rate_key` has its own queue, and must learn of each response at once.
+        queue = find_queue(session, request.url) if self._reads_rows and self.context.permit is None else NO_QUEUE
         response = None
         if room := body_room.get():
             room.begin_request()
         try:
-            async with RequestTurn(self.context) as turn, calls:
+            async with RequestTurn(self.context) as turn, queue, calls:
                 response = await fetch_response(session, request, self.context.internal.secrets, read=read)
                 if self.context.permit is not None:
                     turn.report_status(response.status)

@@ -138,7 +138,7 @@ class LoadBalancer:
         # Small leases let nodes and tenants take turns. Those that this node would get in a row are cheaper as one.
         if node == self._scheduler.me and not self._scheduler.backlog.contended:
             max_places = max(SMALL_LEASE, self._count_surplus_places())
-        return min(self._get_credit(node).short, max_places) * self._count_jobs_per_place(group)
+        return min(self._get_credit(node).short, max_places) * self._count_jobs_per_place(group, node)
 
     def _count_surplus_places(self) -> int:
         """Estimate how many more short jobs this node has room for than any other node.
@@ -149,12 +149,14 @@ class LoadBalancer:
         return self._own_credit.short - max(self._announced.values(), default=0) * stewards
 
     def spend_bulk_credit(self, group: BulkGroup, node: NodeId, jobs: int) -> None:
-        self.spend_credit(node, short=math.ceil(jobs / self._count_jobs_per_place(group)))
+        self.spend_credit(node, short=math.ceil(jobs / self._count_jobs_per_place(group, node)))
 
-    def _count_jobs_per_place(self, group: BulkGroup) -> int:
-        # A starved flow lacks a number of jobs, not of places.
-        shares_places = group.spec.limits.rate_key and not self._flow_credit
-        return self._executor.places.keyed_jobs_per_place if shares_places else 1
+    def _count_jobs_per_place(self, group: BulkGroup, node: NodeId) -> int:
+        if self._flow_credit:  # a starved flow lacks a number of jobs, not of places
+            return 1
+        # Another node may have been given few places in order to spare a server.
+        may_share = group.spec.limits.rate_key or node == self._scheduler.me
+        return self._executor.places.count_jobs_per_place(group.spec) if may_share else 1
 
     # ---- live tasks
 

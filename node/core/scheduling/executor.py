@@ -128,6 +128,7 @@ class Executor:
     """Tracks the jobs that stewards have leased to this node, and reports on them.
 
     `steward_of(task)` returns the steward of the task's slot as far as this node knows, or None if it has none.
+    `connections`: see `CoreConfig`.
     """
 
     def __init__(
@@ -137,10 +138,11 @@ class Executor:
         concurrency: int,
         steward_of: Callable[[str], NodeId | None],
         permits: RunPermits | None = None,
+        connections: float = math.inf,
     ) -> None:
         self.me = me
         self.concurrency = concurrency
-        self.places = Places()
+        self.places = Places(concurrency, has_few_connections=connections <= concurrency)
         self.paused = False
         self.is_finishing = False
         """Whether the node is paused by `finish_jobs`."""
@@ -449,8 +451,10 @@ class Executor:
 
         for success in successes:
             count = len(success.keys)
+            size = max(success.list_sizes())
+            self.places.record_speed(bundle.first, size, now - started)
             self.places.add_jobs(bundle.first, -count)
-            self.places.record_size(bundle.first, max(success.list_sizes()), count)
+            self.places.record_size(bundle.first, size, count)
             self.written += success.counts.written * count
         if not jobs:
             self._bundles.pop(bundle, None)

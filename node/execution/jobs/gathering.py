@@ -11,10 +11,13 @@ MAX_GROUP_RECORDS = 20_000
 """The numbers of tasks and of records at which a group is full."""
 MAX_WAIT = 0.2
 """Seconds for which a group waits for the tasks that are still reading. Its own tasks occupy the node meanwhile."""
+WAIT_PER_READER = 0.0005
+"""Seconds that a group of half the tasks waits for each of the others. A fast API answers as quickly as the worker can
+read, so they all join it. A slow API keeps its connections busy, because the group does not wait for it."""
 
 
 class Gathering:
-    """The tasks of batches that have one destination. A group goes on once it has as many tasks as are still reading.
+    """The tasks of batches that have one destination. A group goes on soon after it has as many as are still reading.
 
     Attributes:
         readers: The number of tasks between `add_reader` and `remove_reader`.
@@ -25,14 +28,15 @@ class Gathering:
         self.readers = 0
         self._waiting: list[asyncio.Future[None]] = []
         self._records = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._timers: list[asyncio.TimerHandle] = []
+        self._has_half = False
 
     def add_reader(self) -> None:
         self.readers += 1
 
     def remove_reader(self) -> None:
         self.readers -= 1
-        if len(self._waiting) > self.readers:
+        if self._waiting and not self.readers:
             self._release_group()
 
     def join_group(self, records: int) -> "asyncio.Future[None]":
@@ -41,16 +45,19 @@ class Gathering:
         turn = loop.create_future()
         self._waiting.append(turn)
         self._records += records
-        if len(self._waiting) >= min(self.readers, MAX_GROUP_TASKS) or self._records >= MAX_GROUP_RECORDS:
+        if not self.readers or len(self._waiting) >= MAX_GROUP_TASKS or self._records >= MAX_GROUP_RECORDS:
             self._release_group()
-        elif self._timer is None:
-            self._timer = loop.call_later(MAX_WAIT, self._release_group)
+        elif len(self._waiting) >= self.readers and not self._has_half:
+            self._has_half = True
+            self._timers.append(loop.call_later(min(MAX_WAIT, WAIT_PER_READER * self.readers), self._release_group))
+        elif not self._timers:
+            self._timers.append(loop.call_later(MAX_WAIT, self._release_group))
         return turn
 
     def _release_group(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        while self._timers:
+            self._timers.pop().cancel()
+        self._has_half = False
         for turn in self._waiting:
             if not turn.cancelled():
                 turn.set_result(None)

@@ -168,13 +168,18 @@ async def report_fetch(lab: Lab) -> AsyncIterator[Figure]:
 
 
 async def report_queues(lab: Lab) -> AsyncIterator[Figure]:
-    for name in ("taskiq", "Celery"):
-        loop = await measure_plain_loop(lab)
-        cpu = meters.measure_queue(lab, f"fetch_with_{name.lower()}", FETCH_TASKS if name == "taskiq" else SLOW_TASKS)
-        yield Figure(f"fetch in {name} and Redis", cpu / loop, LOOP, f"{cpu * 1000:.2f} ms each")
-        if name == "taskiq":
-            cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
-            yield Figure("fetch, against taskiq", cost.cpu / cpu, "x taskiq", _describe_cost(cost), at_most=0.7)
+    """The node and taskiq take turns three times, and the pair with the median ratio counts."""
+    pairs = []
+    for _ in range(3):
+        taskiq = meters.measure_queue(lab, "fetch_with_taskiq", FETCH_TASKS)
+        pairs.append((await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS, requests=())), taskiq))
+    cost, taskiq = sorted(pairs, key=lambda pair: pair[0].cpu / pair[1])[1]
+    remark = f"{_describe_cost(cost)}; taskiq and Redis {taskiq * 1000:.2f} ms"
+    yield Figure("fetch, against taskiq", cost.cpu / taskiq, "x taskiq", remark, at_most=0.7)
+
+    loop = await measure_plain_loop(lab)
+    celery = meters.measure_queue(lab, "fetch_with_celery", SLOW_TASKS)
+    yield Figure("fetch in Celery and Redis", celery / loop, LOOP, f"{celery * 1000:.2f} ms each")
 
 
 async def report_sinks(lab: Lab) -> AsyncIterator[Figure]:

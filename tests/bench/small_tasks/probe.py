@@ -32,6 +32,9 @@ CONTROLLED_TASKS = 50
 @contextlib.asynccontextmanager
 async def probe_mesh(urls: Sequence[str], requests: Sequence[Request]) -> AsyncIterator[Latencies]:
     """Send these requests in turn while the block runs. The yielded latencies are filled in when it ends."""
+    if not requests:
+        yield {}
+        return
     ours, theirs = PROCESSES.Pipe()
     process = PROCESSES.Process(target=_run_probe, args=(urls, requests, theirs), daemon=True)
     process.start()

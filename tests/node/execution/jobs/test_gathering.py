@@ -29,6 +29,15 @@ def end_reading(tasks: Gathering, records: int = 1) -> asyncio.Future[None]:
 async def test_a_group_goes_on_when_it_is_as_large_as_the_rest() -> None:
     tasks = start_readers(6)
     turns = [end_reading(tasks), end_reading(tasks)]
+    await asyncio.sleep(20 * gathering.WAIT_PER_READER)
+    assert not any(turn.done() for turn in turns)
+    turns.append(end_reading(tasks))
+    await asyncio.gather(*turns)
+
+
+async def test_tasks_that_follow_at_once_join_the_group() -> None:
+    tasks = start_readers(6)
+    turns = [end_reading(tasks) for _ in range(5)]
     assert not any(turn.done() for turn in turns)
     turns.append(end_reading(tasks))
     assert all(turn.done() for turn in turns)
