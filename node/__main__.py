@@ -63,8 +63,10 @@ def _run_node(config: Config, flags: NodeFlags) -> int:
     announce_ready = announce_start(config.http.bind.port)
 
     from node.base.tuning import check_open_file_limit, tune_interpreter
+    from node.execution.workers.spawning import run_workers_in_background
 
     tune_interpreter()
+    run_workers_in_background()
 
     from node.base.data_directory import CannotStart
     from node.features.sites.uplink.startup import prepare_site

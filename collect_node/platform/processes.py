@@ -330,6 +330,13 @@ def volunteer_for_memory_kill() -> None:
         file.write(b"500")
 
 
+def lower_priority(pid: int, steps: int) -> None:
+    """Make a new child `steps` nicer than this process. It does nothing on Windows."""
+    if sys.platform != "win32":
+        with contextlib.suppress(OSError):  # the child has ended, or a sandbox forbids the call
+            os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, 0) + steps)
+
+
 def limit_memory(size: int) -> None:
     """Limit the address space of this process to `size` bytes, and write no core dump. Only Linux enforces the size."""
     if sys.platform != "win32":

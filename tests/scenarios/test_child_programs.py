@@ -125,3 +125,9 @@ async def test_a_worker_stays_after_a_plain_failure_and_its_programs_end_with_a_
 
     node.send_signal(signal.SIGKILL)
     await wait_for_exit(programs)
+
+
+async def test_a_worker_leaves_a_contended_core_to_its_node(node):
+    assert await run_call(node, "plain") == "succeeded"
+    [worker] = await read_pids(node, "workers")
+    assert psutil.Process(worker).nice() == min(19, psutil.Process(node.pid).nice() + 5)

@@ -8,13 +8,25 @@ import os
 import socket
 from collections.abc import Callable
 
-from collect_node.platform.processes import ChildProcess, fork_helper, spawn_helper
+from collect_node.platform.processes import ChildProcess, fork_helper, lower_priority, spawn_helper
 
 WorkerMain = Callable[[int, int], object]
 """The main function of a forked worker. It takes the descriptor of the socket and the process id of the node."""
 
+BACKGROUND_NICENESS = 5
+"""A worker then gets a third as much of a contended core as the main process."""
 
 _spares: list[tuple[ChildProcess, socket.socket]] = []
+_niceness = 0
+
+
+def run_workers_in_background() -> None:
+    """Give later workers a lower priority, so that a busy node still answers quickly.
+
+    A command does not call it. It answers nobody, and would only lose against the other programs of its user.
+    """
+    global _niceness  # noqa: PLW0603 -- it holds for the whole process
+    _niceness = BACKGROUND_NICENESS
 
 
 def start_spare_worker(main: WorkerMain | None = None) -> None:
@@ -53,7 +65,9 @@ def _start_worker(main: WorkerMain | None) -> tuple[ChildProcess, socket.socket]
             if main:
                 return fork_helper(lambda: main(descriptor, parent), theirs), ours
             launcher = ["-P", "-m", "collect_node.launcher", "node.execution.workers.worker"]
-            return spawn_helper([*launcher, str(descriptor), str(parent)], theirs), ours
+            process = spawn_helper([*launcher, str(descriptor), str(parent)], theirs)
         except OSError:
             ours.close()
             raise
+    lower_priority(process.pid, _niceness)
+    return process, ours

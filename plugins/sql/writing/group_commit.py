@@ -29,7 +29,8 @@ import dataclasses
 import enum
 import functools
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from operator import attrgetter
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -193,8 +194,7 @@ def _is_joining(commit: RunCommit, state: StoredState) -> bool:
     return is_new and state.has_other_writer and reads_all and commit.to.max_cursor is None
 
 
-def _get_state_key(commit: RunCommit) -> StateKey:
-    return commit.run.task, commit.plugin.options.table
+_get_state_key: Callable[[RunCommit], StateKey] = attrgetter("run.task", "plugin.options.table")
 
 
 def _get_part(commit: RunCommit) -> _Part:
