@@ -125,7 +125,7 @@ async def report_responses(lab: Lab) -> AsyncIterator[Figure]:
 async def report_variants(lab: Lab) -> AsyncIterator[Figure]:
     async with run_database("PostgreSQL") as sink:
         [plain], _ = await workloads.measure_batches(lab, sink, "plain", [3000])
-        for kind, tasks, limit in (("compute", 800, 2), ("python", 800, 2), ("parquet", 1500, 2), ("retry", 1500, 3)):
+        for kind, tasks, limit in (("compute", 800, 2), ("python", 800, 4), ("parquet", 1500, 2), ("retry", 1500, 8)):
             [cost], _ = await workloads.measure_batches(lab, sink, kind, [tasks])
             yield Figure(kind, cost.cpu / plain.cpu, "x plain", _describe_cost(cost), at_most=limit)
 

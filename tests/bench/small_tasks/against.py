@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.bench.figures import Figure
 from tests.bench.small_tasks import workloads
-from tests.bench.small_tasks.lab import Lab, System, run_database
+from tests.bench.small_tasks.lab import Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load
 
 BULK_TASKS = 20_000
@@ -54,14 +54,17 @@ COMPARISONS = {
 
 async def compare_costs(lab: Lab, tree: Path, names: Sequence[str], rounds: int) -> AsyncIterator[Figure]:
     """Yield the median ratios of these comparisons. `tree`: the files of the other revision."""
-    other_lab = dataclasses.replace(lab, tree=tree)
+
+    async def measure(name: str, tree: Path | None) -> Cost:
+        with run_api() as api:  # a new one, because some URLs fail only at their first request
+            return await COMPARISONS[name].measure(dataclasses.replace(lab, api=api, tree=tree))
+
     for name in names:
-        measure, at_most = COMPARISONS[name]
-        pairs = [(await measure(lab), await measure(other_lab)) for _ in range(rounds)]
+        pairs = [(await measure(name, lab.tree), await measure(name, tree)) for _ in range(rounds)]
         ours, other = zip(*pairs, strict=True)
         ratio = statistics.median(own.cpu / theirs.cpu for own, theirs in pairs)
         remark = " against ".join(map(_describe_costs, (ours, other)))
-        yield Figure(name, ratio, "x", remark, at_most)
+        yield Figure(name, ratio, "x", remark, COMPARISONS[name].at_most)
 
 
 def _describe_costs(costs: Sequence[Cost]) -> str:
