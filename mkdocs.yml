@@ -88,6 +88,7 @@ nav:
           - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
           - Collect 10,000 URLs: guides/many-urls.md
+          - List items, then fetch their details: guides/items.md
           - Many customer databases: guides/many-databases.md
           - Many hosts: guides/many-hosts.md
           - Several regions: regions.md

@@ -352,6 +352,9 @@ class TargetTotals(Fact, frozen=True, array_like=True):
             the time at which it was listed counts.
         errors: The id, the error and the fault of a few failed targets.
         list_error: Why the run had to use the previous list, or "".
+        gone: The number of listed targets that their API no longer has. They are neither succeeded nor failed.
+        reread: With `targets.version`, the ids of the targets that a shard has published, and that have had dead
+            letters. A sum has none.
 
     """
 
@@ -362,6 +365,13 @@ class TargetTotals(Fact, frozen=True, array_like=True):
     oldest_success_ms: Millis = 0
     errors: tuple[tuple[str, str, Fault | None], ...] = ()
     list_error: str = ""
+    gone: BoundedInt = 0
+    reread: tuple[str, ...] = ()
+
+    @property
+    def lacking(self) -> int:
+        """The number of listed targets that have failed or have never run."""
+        return self.listed - self.succeeded - self.gone
 
     def add(self, other: "TargetTotals | None") -> "TargetTotals":
         if other is None:
@@ -374,6 +384,7 @@ class TargetTotals(Fact, frozen=True, array_like=True):
             min(filter(None, (self.oldest_success_ms, other.oldest_success_ms)), default=0),
             tuple(sorted(self.errors + other.errors, key=lambda error: error[0])[:MAX_TARGET_ERRORS]),
             self.list_error or other.list_error,
+            self.gone + other.gone,
         )
 
 
@@ -416,11 +427,6 @@ class Totals(Fact, frozen=True, array_like=True):
         if self.notices is None and (self.warnings or self.schema_changes or self.changed):
             notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
             msgspec.structs.force_setattr(self, "notices", notices)
-
-    @property
-    def lacks_targets(self) -> bool:
-        """Whether a listed target has failed or has never run, even if this run has left it out."""
-        return self.targets is not None and self.targets.succeeded < self.targets.listed
 
     def select_counts(self) -> "Totals":
         """Return a copy with only the counts of records, bytes, dropped records and changed values."""

@@ -7,7 +7,7 @@ from rich.syntax import Syntax
 from rich.text import Text
 
 from collect_node import AsyncClient
-from collect_node._plugin.faults import name_host
+from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.schema.cluster import Diagnosis
 from collect_node.schema.targets import TargetItem, format_cursors, format_states
 from collect_node.schema.tasks import LogEntry
@@ -62,7 +62,7 @@ async def _fetch_definition(client: AsyncClient, page: Page) -> PageContent:
 
 async def _fetch_targets(client: AsyncClient, page: Page) -> PageContent:
     def build_row(target: TargetItem) -> PageRow:
-        note = name_host(target.error, target.fault) if target.error else format_cursors(target)
+        note = put_reason_first(name_host(target.error, target.fault)) if target.error else format_cursors(target)
         success = format_clock_time(parse_time(target.last_success), time.time()) if target.last_success else "never"
         figures = map(render_plain, (success, f"{target.rows:,}", note))
         return PageRow((render_plain(target.id), render_state(target.state), *figures), f"{note}  ({summary})".strip())

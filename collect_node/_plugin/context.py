@@ -468,6 +468,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
       because they ask the same API. It is "" for any other task.
     - `request_plans`: A table for what follows from the options alone. All tasks that share it have equal options,
       apart from the plain values of their requests; see `node.spec.plain_requests`. None: the task shares nothing.
+    - `has_changed`: The source is a target that has changed, so no cached response is fresh.
     - `page_end`: For a target that is a page of an API, the page or offset of the next target, as in "page=5".
     - `discards_records`: Nothing uses the records, so only the requests matter.
     - `max_download`: The most bytes that the plugin may copy from one response into a temporary file.
@@ -527,6 +528,7 @@ class InternalContext(msgspec.Struct, frozen=True, kw_only=True):
     expects_one_record: bool = False
     sibling_group: str = ""
     request_plans: dict[Hashable, Any] | None = None
+    has_changed: bool = False
     page_end: str = ""
     discards_records: bool = False
     max_download: int = MAX_DOWNLOAD

@@ -97,7 +97,9 @@ def name_hosts(text: str, hosts: Iterable[str]) -> str:
     return f"on {', '.join(names)}: {text}" if names else text
 
 
-_FAILED_REQUEST = re.compile(r"^(?P<request>(?:on [^:]+: )?source [\w-]+: [A-Z]+ \S+): (?P<reason>[^;]+)")
+_FAILED_REQUEST = re.compile(
+    r"(?P<request>(?:\bon [^:;]+: )?\bsource [\w-]+: [A-Z]+ \S+(?: \([^()]*\))?): (?P<reason>[^;]+)"
+)
 
 
 def put_reason_first(error: str) -> str:

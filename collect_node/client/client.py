@@ -1158,7 +1158,8 @@ class AsyncClient(Connection):
 
         Args:
             ref: The name of the task, its id, or a unique prefix of its id.
-            state: Only targets in this state, which is `"failed"`, `"missing"`, `"pending"` or `"succeeded"`.
+            state: Only targets in this state, which is `"failed"`, `"gone"`, `"missing"`, `"pending"` or
+                `"succeeded"`.
             search: Only targets whose id contains this text.
             sort: `"state"` puts those with problems first, and `"id"` sorts by id.
             tenant: The tenant that owns the task. A token that belongs to a tenant does not need it.

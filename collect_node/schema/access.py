@@ -95,6 +95,7 @@ class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     - `submit_rate`: the most new tasks per second.
     - `records_per_day`, `bytes_per_day`: the most that its tasks may read in a day, which begins at midnight UTC.
     - `storage`: the most bytes in its folder.
+    - `max_secrets`: the most secrets that it may have. Here null means 5,000.
     - `roots`, `networks`, `secrets`: what its tasks may use besides its own folder, its own secrets and public hosts.
     """
 
@@ -105,6 +106,7 @@ class TenantPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     records_per_day: QuotaCount | None = None
     bytes_per_day: Volume | None = None
     storage: Volume | None = None
+    max_secrets: QuotaCount | None = None
     roots: tuple[str, ...] = ()
     networks: tuple[Annotated[str, Meta(extra_json_schema={"format": "cidr"})], ...] = ()
     secrets: tuple[str, ...] = ()

@@ -16,6 +16,7 @@ TaskName = Annotated[str, TASK_NAME]
 """The task for one of several `sinks` is named NAME.SINK."""
 Region = Annotated[str, Meta(pattern=r"^[a-z0-9]{1,9}$(?!\n)")]
 Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+CountOrShare = Annotated[int, Meta(ge=0, le=1_000_000_000)] | str
 
 
 def _describe_amount(title: str, about: str, pattern: str, **more: float) -> Meta:
@@ -376,6 +377,13 @@ class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             min_length=1,
         ),
     ] = "id"
+    version: Annotated[
+        str | None,
+        about("A field of the list. A run then reads only the targets that are new, changed or failed.", "updated_at"),
+    ] = None
+    max_failed: Annotated[
+        CountOrShare, about("A run succeeds although so many targets have failed, or this share of them.", "2%")
+    ] = 0
     one_result: Annotated[
         bool | None,
         about(
@@ -590,6 +598,11 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     def has_target_scopes(self) -> bool:
         """Whether the task has targets, and the sink keeps the rows and the state of each apart."""
         return self.targets is not None and not self.targets.one_result
+
+    @property
+    def skips_targets(self) -> bool:
+        """Whether a run reads only the targets that are new, changed or failed."""
+        return self.targets is not None and bool(self.targets.version)
 
     @property
     def has_only_steps(self) -> bool:

@@ -8,7 +8,7 @@ import msgspec
 from collect_node._plugin.faults import Fault
 from collect_node.schema.tasks import ResultPage
 
-TargetState = Literal["failed", "missing", "pending", "succeeded"]
+TargetState = Literal["failed", "gone", "missing", "pending", "succeeded"]
 TARGET_STATES: tuple[str, ...] = get_args(TargetState)
 """In the order in which they need attention."""
 
@@ -17,6 +17,7 @@ class TargetItem(msgspec.Struct, kw_only=True):
     """One target of a task.
 
     - `state`: how its last run has ended; "pending" before the first one, and "missing" if it has left the list.
+      With `targets.version`, it is "gone" if it is still listed, but its API has answered 404 or 410 in two runs.
     - `last_success`: the sink has its data as of this time.
     - `cursors`: the value after which the next run continues, by table. The name is "" if the task has only one.
     - `rows`: how many its last run has written.

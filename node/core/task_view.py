@@ -90,8 +90,13 @@ def totals_to_records(totals: Totals) -> RecordCounts:
 
 
 def _add_targets(task: Task, totals: TargetTotals) -> None:
-    pending = totals.listed - totals.failed - totals.succeeded
-    states = {"failed": totals.failed, "missing": totals.missing, "pending": pending, "succeeded": totals.succeeded}
+    states = {
+        "failed": totals.failed,
+        "gone": totals.gone,
+        "missing": totals.missing,
+        "pending": totals.lacking - totals.failed,
+        "succeeded": totals.succeeded,
+    }
     errors = {target: error for target, error, _ in totals.errors}
     task.targets = TargetSummary(
         states={state: count for state, count in states.items() if count > 0},
@@ -914,11 +919,11 @@ LOST_REGION_GUIDE = 'if it is gone for good, see "When a region is lost for good
 """The advice in a message about an unreachable region. It names no command, because the region may still work."""
 
 
-def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
+def explain_blocked_task(core: Core, task: LiveTask, *, with_failures: bool = True) -> tuple[str, str] | None:
     """Return why the task cannot run, now or at its next scheduled time, and the `Task.reason_code`.
 
     No node may be eligible, or a task in `after` may be stopped. Returns None if nothing blocks the task, and on any
-    node but its steward.
+    node but its steward. `with_failures`: see `LiveTask.explain_blocking_upstream`.
     """
     desired = task.desired
     if task.id.slot not in core.scheduler.owned_slots or desired.paused or desired.deleted or task.leased_count:
@@ -928,7 +933,7 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
     if not core.scheduler.can_run_in_region(task) or not (task.recurring or task.run or task.find_next_request()):
         return None
 
-    if problem := task.explain_blocking_upstream():
+    if problem := task.explain_blocking_upstream(with_failures=with_failures):
         return problem, "waiting"
 
     reason = core.steward.eligibility.explain_no_node(task.needs)

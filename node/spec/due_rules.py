@@ -55,6 +55,8 @@ _REQUEST_NAMES = frozenset({"cursor", "now", "offset", "page", "parent", "record
 
 
 # ---- the task
+_READING = ("source", "transform", "streams")
+"""The sections of a task that decide the rows of a target."""
 
 
 def list_misspellings(task: Mapping[str, Any]) -> Iterator[tuple[ValuePath, str]]:
@@ -127,6 +129,9 @@ def check_combinations(spec: TaskSpec, texts: Sequence[DatedText], problems: Spe
         problems.add(
             "/diff", "cannot be combined with {due}, because it would compare one day with all", remedy="remove [diff]"
         )
+    if spec.targets and spec.targets.version and any(dated.path[0] in _READING for dated in texts):
+        message = "cannot be combined with {due} in the source or a transform, because each run would get other rows"
+        problems.add("/targets/version", message, remedy="remove one of them")
     if not any(dated.selects_rows for dated in texts):
         return
 

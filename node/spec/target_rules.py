@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.options import PluginUsage
 from collect_node._plugin.remedies import SetOption
+from collect_node._plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plugin import Permanent, Source
 from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
 from node.base.systems import find_table_option
@@ -23,7 +24,7 @@ from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.stream_sources import list_stream_options
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
-from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
+from node.spec.targets import SHARE, build_list_spec, build_targets, explain_loose_secret, has_variable_connection
 from plugins.catalog.capabilities import VisitsSites
 from plugins.catalog.traits import get_traits
 
@@ -76,6 +77,11 @@ def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
         problems.add("/sink", "a task with targets has one sink", remedy="write each as [sinks.NAME]")
     if has_placed_sides(spec):
         problems.add("/targets", "needs source and sink on the same node", remedy="use one [placement] for the task")
+    if isinstance(section.max_failed, str) and not SHARE.fullmatch(section.max_failed):
+        remedy = 'write a number such as 5, or a share such as "2%"'
+        problems.add("/targets/max_failed", "is no number of targets", value=section.max_failed, remedy=remedy)
+    if section.version == "":
+        problems.add("/targets/version", "is empty", remedy="name a field of the list, such as updated_at")
 
     if not list_used_fields(spec.source, *list_stream_options(spec)):
         problems.hints.append(_SAME_SOURCE)
@@ -244,14 +250,16 @@ def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, pr
     section = spec.targets
     assert section is not None
     sink = spec.sink[0]
-    obstacle = _find_scope_obstacle(source, sink)
+    obstacle = _find_scope_obstacle(source, sink, is_wanted=bool(section.version) or section.one_result is False)
     has_cursor = spec.mode != "full" or source.captures_changes
 
     names_one_file = get_traits(sink).is_file and split_suffix(str(sink.get("path", "")))[0]
     # On a node, tasks have always used such a path with scopes, and must keep their layout.
     needs_one_file = names_one_file and context.runs_here
-    if section.one_result is None and (obstacle or needs_one_file) and not has_cursor:
+    if section.one_result is None and (obstacle or needs_one_file) and not (has_cursor or section.version):
         spec.targets = replace(section, one_result=True)
+    if section.version and source.captures_changes:
+        problems.add("/targets/version", "cannot be used with change capture", remedy="remove it")
 
     if spec.has_one_result:
         _check_one_result(spec, source, problems)
@@ -260,17 +268,23 @@ def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, pr
         problems.add("/sink", "is one file, but each of these targets replaces only its own rows", remedy=remedy)
     elif obstacle:
         pointer, remedy = obstacle
-        setting = "a cursor" if has_cursor else "one_result = false"
+        setting = "a cursor" if has_cursor else "version" if section.version else "one_result = false"
         problems.add(pointer, f"cannot be used with targets and {setting}", remedy=remedy)
     elif names_one_file and section.one_result is None and not (has_cursor or streams.has_placeholder(sink)):
         problems.hints.append("each target gets a file of its own; for a single file, set targets.one_result = true")
 
 
-def _find_scope_obstacle(source: type[Source], sink: PluginTable) -> tuple[str, str] | None:
-    """Return the pointer and the remedy if the rows and the state of each target cannot be kept apart."""
+def _find_scope_obstacle(source: type[Source], sink: PluginTable, *, is_wanted: bool) -> tuple[str, str] | None:
+    """Return the pointer and the remedy if the rows and the state of each target cannot be kept apart.
+
+    `is_wanted`: the task asks for that. MongoDB takes one result otherwise, which is cheaper.
+    """
     traits = get_traits(sink)
     if issubclass(source, VisitsSites):
         return "/source/plugin", "let the list name only the new pages, and append or upsert their rows"
+    if sink["plugin"] == "mongodb" and is_wanted and not source.captures_changes:
+        has_many_databases = STREAM_PLACEHOLDER in str(sink.get("url"))
+        return ("/sink/url", "write into one database") if has_many_databases else None
     if not (traits.has_dialect or traits.is_file):
         return "/sink/plugin", "write into PostgreSQL, MySQL, SQLite, DuckDB, or a folder of CSV, JSON Lines or Parquet"
     if sink.get("replace_by"):
@@ -284,5 +298,11 @@ def _check_one_result(spec: TaskSpec, source: type[Source], problems: SpecProble
         problems.add("/targets/one_result", "has no cursor for each target", remedy=f"copy in full, or {remedy}")
     elif spec.streams or streams.has_several_streams(spec, source):
         problems.add("/source", "has several tables, but one result has one", remedy=f"choose one, or {remedy}")
+    assert spec.targets is not None
+    if spec.targets.version:
+        problems.add("/targets/version", "needs a state for each target", remedy="remove one_result")
+    if spec.targets.max_failed:
+        remedy = "limit the failed targets with errors.max, or set one_result = false"
+        problems.add("/targets/max_failed", "cannot be used with one result", remedy=remedy)
     if spec.diff is not None:
         problems.add("/diff", "one result of targets cannot be compared", remedy="remove [diff]")

@@ -23,6 +23,7 @@ from node.spec.problems import suggest_closest_word
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names, list_stream_options
 from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateError, list_used_fields
 from plugins.shared.options.decoding import OptionErrors, decode_options
+from state.facts import TargetTotals
 
 DEFAULT_KEY = "id"
 LINE_FIELD = "line"
@@ -44,6 +45,10 @@ _ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LE
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 PAGE_END_FIELD = "_page_end"
 """The field of a target that is a page of an API, with its `InternalContext.page_end`. A failed entry keeps it."""
+VERSION_FIELD = "_version"
+"""The field of a target with a digest of the value that `targets.version` names."""
+SHARE = re.compile(r"([0-9]{1,2}(?:\.[0-9]{1,6})?|100) ?%")
+"""Matches `targets.max_failed` if that is a text."""
 _PAGE_END = re.compile(r"\S{1,40}=[0-9]{0,7}")
 
 
@@ -69,6 +74,9 @@ class ListBuilder:
         self._key = spec.targets.key
         self._public_params = {name.lower() for name in spec.targets.public_params}
         self._has_ids = False
+        self._version = spec.targets.version
+        self._has_version = False
+        self._last_fields: Iterable[str] = ()
 
         sources = [spec.source, *list_stream_options(spec)]
         self._used = list_used_fields(*sources)
@@ -101,11 +109,27 @@ class ListBuilder:
             target = Target(name, {field: self._read_field(row, field) for field in present})
             if _PAGE_END.fullmatch(str(row.get(PAGE_END_FIELD))):
                 target.fields[PAGE_END_FIELD] = row[PAGE_END_FIELD]
+            if self._version:
+                self._add_version(target, row, self._version)
         except ValueError as error:
             target = Target(name, error=str(error))
         if self._targets.setdefault(name, target) != target:
             self._targets[name] = Target(name, error="the list has it twice, with different values; remove one")
         self._count_row(target)
+
+    def _add_version(self, target: Target, row: Mapping[str, Any], field: str) -> None:
+        """An item that is listed twice with different versions has changed between two pages. It gets a third one."""
+        *path, name = [field] if field in row else field.split(".")
+        parent = _find_value(row, path)
+        if isinstance(parent, Mapping):
+            self._has_version |= name in parent
+        self._last_fields = row.keys()
+
+        version = _hash_version(_find_value(parent, [name]))
+        twin = self._targets.get(target.id)
+        if twin and not twin.error and twin.fields[VERSION_FIELD] != version:
+            version = twin.fields[VERSION_FIELD] = _hash_version(sorted([str(twin.fields[VERSION_FIELD]), version]))
+        target.fields[VERSION_FIELD] = version
 
     def _choose_key(self, row: Mapping[str, Any]) -> str:
         # In a list with ids, a row without one is a mistake, and its other field could equal the id of another row.
@@ -153,6 +177,10 @@ class ListBuilder:
         if targets and all(target.error for target in targets):
             first = targets[0]
             raise Permanent(f"the list has no valid target; {first.id}: {first.error}", code="targets")
+        if targets and self._version and not self._has_version:
+            remedy = suggest_closest_word(self._version, self._last_fields, "name the field that changes with an item")
+            problem = f"no row of the list has the field {self._version!r}, which targets.version names"
+            raise Permanent(problem, remedy=remedy, code="targets")
         return targets
 
 
@@ -172,11 +200,19 @@ def _shorten_id(name: str) -> str:
     return f"{name[: MAX_ID_LENGTH - len(digest) - 1]}#{digest}"
 
 
+def _hash_version(value: Any) -> str:
+    return hashlib.blake2b(msgspec.json.encode(value, enc_hook=str, order="deterministic"), digest_size=8).hexdigest()
+
+
+def _find_value(value: Any, path: Iterable[str]) -> Any:
+    for key in path:
+        value = value.get(key) if isinstance(value, Mapping) else None
+    return value
+
+
 def _read_scalar(row: Mapping[str, Any], name: str) -> Scalar:
     """Return a field, which may be nested, as in `db.host`. Raises ValueError, which never repeats the value."""
-    value: Any = row
-    for key in [name] if name in row else name.split("."):
-        value = value.get(key) if isinstance(value, Mapping) else None
+    value = row[name] if name in row else _find_value(row, name.split("."))
     if value is None:
         remedy = suggest_closest_word(name, row.keys() - {name}, "add it to the list")
         raise ValueError(f"it has no value in the field {name!r}; {remedy}")
@@ -197,7 +233,18 @@ def build_list_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]
     """Return the row of a list that gives this target again."""
     assert spec.targets is not None
     used = dict.fromkeys(list_used_fields(spec.source, *list_stream_options(spec)))
-    return {spec.targets.key: target.id} | used | target.fields
+    fields = {name: value for name, value in target.fields.items() if name != VERSION_FIELD}
+    return {spec.targets.key: target.id} | used | fields
+
+
+def exceeds_max_failed(spec: TaskSpec, totals: TargetTotals | None) -> bool:
+    """Check whether more targets have failed or never run than the task tolerates, even if a run has left them out."""
+    if totals is None:
+        return False
+    limit = spec.targets.max_failed if spec.targets and totals.succeeded else 0
+    if isinstance(limit, str):
+        return 100 * totals.lacking > Decimal(limit.rstrip(" %")) * totals.listed
+    return totals.lacking > limit
 
 
 def build_failed_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]:

@@ -24,6 +24,17 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
             require_protocol(10, f"{pointer}/s3/addressing_style", context(), problems)
     if any(sink.get("plugin") == WEBHOOK_PLUGIN and isinstance(sink.get("url"), dict) for sink in spec.sink):
         require_protocol(10, "/sink/url", context(), problems)
+    if spec.targets is not None:
+        has_document_scopes = spec.targets.one_result is False and any(
+            sink.get("plugin") == "mongodb" for sink in spec.sink
+        )
+        used = {
+            "version": spec.targets.version,
+            "max_failed": spec.targets.max_failed,
+            "one_result": has_document_scopes,
+        }
+        for key in filter(used.get, used):
+            require_protocol(10, f"/targets/{key}", context(), problems)
 
 
 def require_protocol(protocol: int, pointer: str, context: SpecContext, problems: SpecProblems) -> None:

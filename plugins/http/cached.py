@@ -73,7 +73,7 @@ async def fetch_through_cache(
     stored = msgspec.msgpack.decode(hits[key], type=_CachedResponse)
     url = URL(stored.url, encoded=True)
     headers = CIMultiDict(stored.headers)
-    is_fresh = 0 <= context.clock() - stored.at < (request.cache or 0)
+    is_fresh = 0 <= context.clock() - stored.at < (request.cache or 0) and not context.internal.has_changed
     is_stored = is_fresh
     if not is_fresh:
         conditions = build_conditional_headers(headers) if request.method == "GET" else {}

@@ -25,6 +25,7 @@
     staging      holds the records of a run until it is published
     bookmarks    stores the cursors of a command, and completes the run that has moved them
     scopes       a collection that the scopes of a task share
+    scope_list   stores the list of these scopes, and erases one
     copies       reads a collection back, and repairs some of its documents
     newest_rows  remembers the newest documents, to notice that a collection was restored
     verify       reports which runs and records the database still has

@@ -69,14 +69,16 @@ from plugins.catalog.capabilities import (
     CommitsGroups,
     DeletesByKey,
     DiscardsRuns,
+    KeepsScopes,
     KeptRows,
     ListsCopies,
     ReopensGenerations,
     RowKeys,
     RunCommit,
+    ScopePart,
     TracksNewestRows,
 )
-from plugins.mongodb import receipts, runs, scopes, validation, verify
+from plugins.mongodb import receipts, runs, scope_list, scopes, validation, verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, has_transactions
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.group_commit import CollectionGroup
@@ -147,6 +149,7 @@ class MongoSink(
     DeletesByKey,
     CommitsGroups,
     DiscardsRuns,
+    KeepsScopes,
 ):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
@@ -372,7 +375,7 @@ class MongoSink(
 
     async def read_content(self, task: str) -> SinkContent:
         with self._mongo.translate_errors():
-            content = await verify.read_content(await self._mongo.get_collection(), task)
+            content = await verify.read_content(await self._mongo.get_collection(), task, self.context.scope)
         if content.history.identity or not content.has_records:
             return content
         return msgspec.structs.replace(content, history=await self.read_history(task))  # with the other writers
@@ -601,6 +604,19 @@ class MongoSink(
                     return [f"the collection {POSITIONS}"]
             history = await verify.read_history(collection, erasure.task)
         return [f"the collection {scopes.TASKS}"] if occurs_in_bookmarks(erasure, history.bookmarks) else []
+
+    async def read_scopes(self, task: str, digests: range) -> Sequence[tuple[str, str]]:
+        with self._mongo.translate_errors():
+            return await scope_list.read_scope_documents(await self._mongo.get_collection(), task, digests)
+
+    async def write_scopes(self, task: str, part: ScopePart, texts: Mapping[int, str]) -> None:
+        with self._mongo.translate_errors():
+            await scope_list.write_scope_documents(await self._mongo.get_collection(), task, part, texts)
+
+    async def erase_scope(self, task: str, *, plan: bool) -> Mapping[str, int]:
+        with self._mongo.translate_errors():
+            collection = await self._mongo.get_collection()
+            return await scope_list.erase_scope_documents(collection, task, self.context.scope, plan=plan)
 
     async def shutdown(self) -> None:
         self._buffer.take_batches()

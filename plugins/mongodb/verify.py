@@ -48,8 +48,8 @@ async def list_other_writers(collection: Collection, task: str) -> dict[str, str
     return {state.get("member") or state["task"]: state.get("identity", "") for state in states}
 
 
-async def read_content(collection: Collection, task: str) -> SinkContent:
-    documents = await _count_documents(collection)
+async def read_content(collection: Collection, task: str, scope: Scope = NO_SCOPE) -> SinkContent:
+    documents = await _count_documents(collection, scope)
     state = await read_state(collection, task)
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
     other = await collection.database[RUNS].find_one({"collection": collection.name, "task": {"$ne": task}})

@@ -2,13 +2,15 @@
 
 Each target is one GET of ten rows, which go into one table of PostgreSQL. The nodes are real processes. Fails if three
 nodes are not 2.5 times as fast as one, if a target of the long list costs over 1.5 times as much CPU time as one of the
-short list, or if a run leaves over 200 kB of replicated state.
+short list, or if a run leaves over 200 kB of replicated state. With `targets.version`, it also measures the runs in
+which no target has changed, or only a few.
 """
 
 import argparse
 import asyncio
 import contextlib
 import multiprocessing
+import re
 import socket
 import sys
 import tempfile
@@ -32,6 +34,8 @@ from tests.support.servers import run_postgresql
 MIN_SPEEDUP = 2.5
 MAX_GROWTH = 1.5
 MAX_STATE_BYTES = 200_000
+VERSION_LIMITS = {("quiet", 1000): (0.5, 30), ("quiet", 20_000): (3, 30), ("10 changed", 20_000): (4, 300)}
+"""The CPU seconds of the node and the statements, by run and number of targets."""
 ROWS = 10
 CONCURRENCY = 16
 """The targets that a node runs at once by default."""
@@ -75,9 +79,10 @@ def run_devices() -> Iterator[str]:
 
 
 class Bench:
-    """The URLs of the `devices` and of the database `server`, and the first process of that server."""
+    """The URLs of the `devices` and of the database `server`, and the first process and the log of that server."""
 
-    def __init__(self, devices: str, server: str, postmaster: psutil.Process) -> None:
+    def __init__(self, devices: str, server: str, postmaster: psutil.Process, log: Path) -> None:
+        self._log = log
         self._devices = devices
         self._server = server
         self._postmaster = postmaster
@@ -115,6 +120,33 @@ class Bench:
         query = "SELECT count(*) AS rows, count(DISTINCT (device, id)) FILTER (WHERE device = _target) FROM readings"
         assert db.fetch_rows(query) == [{"rows": count * ROWS, "count": count * ROWS}]
         return cost
+
+    async def measure_versions(self, mesh: Mesh, count: int) -> AsyncIterator[tuple[str, float, int]]:
+        """Yield the name, the CPU seconds of the nodes and the statements of the runs of a task with versions."""
+        db = ScratchDatabase(self._server)
+        spec = {
+            "schedule": "manual",
+            "name": db.name.replace("_", "-"),
+            "targets": {"source": {"plugin": "sql", "url": db.url, "table": "devices"}, "version": "version"},
+            "source": {"plugin": "http", "url": f"{self._devices}/0/{{target.id}}", "next": ""},
+            "sink": {"plugin": "sql", "url": db.url, "table": "readings"},
+        }
+        db.run(
+            f"CREATE TABLE devices AS SELECT 'd' || n AS id, 0 AS version FROM generate_series(1, {count}) n",
+            f"ALTER DATABASE {db.name} SET log_statement = 'all'",
+        )
+        nodes = [psutil.Process(node.pid) for node in mesh.nodes]
+        async with mesh.nodes[0].open_client() as client:
+            task = await client.submit_task(spec)
+            for name, changed in (("first", count), ("quiet", 0), ("10 changed", 10)):
+                db.run(f"UPDATE devices SET version = version + 1 WHERE substr(id, 2)::int <= {changed}")
+                cpu, statements = measure_cpu(nodes), self._count_statements()
+                result = await client.wait(await client.start_run(task.id))
+                assert result.records == changed * ROWS
+                yield name, measure_cpu(nodes) - cpu, self._count_statements() - statements
+
+    def _count_statements(self) -> int:
+        return len(re.findall(rb"LOG:  (?:statement|execute)", self._log.read_bytes()))
 
     async def measure_bare_loop(self, count: int) -> Cost:
         """Replace the rows of each target in a transaction."""
@@ -180,19 +212,32 @@ async def compare_lists(bench: Bench, few: int, many: int) -> bool:
     return long.total <= MAX_GROWTH * short.total and state <= MAX_STATE_BYTES
 
 
+async def check_versions(bench: Bench, count: int) -> bool:
+    is_good = True
+    async with bench.start_mesh(1) as mesh:
+        async for name, seconds, statements in bench.measure_versions(mesh, count):
+            limits = VERSION_LIMITS.get((name, count))
+            remark = " (at most {} s and {})".format(*limits) if limits else ""
+            print(f"{count:,} targets with versions, {name}: {seconds:.2f} s, {statements:,} statements{remark}")
+            is_good &= not limits or (seconds <= limits[0] and statements <= limits[1])
+    return is_good
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--slow", type=int, default=600, help="targets that take a second; 0 skips that figure")
     parser.add_argument("--nodes", type=int, default=3, help="the size of the larger mesh")
     parser.add_argument("--few", type=int, default=1000, help="the short list; 0 skips the other figures")
     parser.add_argument("--many", type=int, default=10_000, help="the long list")
+    parser.add_argument("--versions", type=int, nargs="*", default=[1000, 20_000], help="the lists with versions")
     flags = parser.parse_args()
     with run_devices() as devices, tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder)) as server:
         postmaster = psutil.Process(int(Path(folder, "data/postmaster.pid").read_text().split()[0]))
-        bench = Bench(devices, server, postmaster)
+        bench = Bench(devices, server, postmaster, Path(folder, "server.log"))
         scales = not flags.slow or asyncio.run(compare_meshes(bench, flags.slow, flags.nodes))
         is_flat = not flags.few or asyncio.run(compare_lists(bench, flags.few, flags.many))
-    return 0 if scales and is_flat else 1
+        skips = [asyncio.run(check_versions(bench, count)) for count in flags.versions]
+    return 0 if scales and is_flat and all(skips) else 1
 
 
 if __name__ == "__main__":

@@ -23,8 +23,8 @@ def _wrap_http_options(part: str) -> str:
     return source + sink + part if "batch" in part else sink + source + part
 
 
-PAGES_WITH_OWN_TESTS = ("scrape-a-shop", "many-urls")
-"""tests/scenarios/test_scrape_shop.py and test_many_urls.py run their tasks."""
+PAGES_WITH_OWN_TESTS = ("scrape-a-shop", "many-urls", "items")
+"""tests/scenarios/test_scrape_shop.py, test_many_urls.py and test_items.py run their tasks."""
 TASKS = {
     f"{page.stem.lower()}-{number}": text
     for page in GUIDES

@@ -134,6 +134,7 @@ FILES = {
     'transform = [{plugin = "fields", set = {day = "{due:%F}"}}]\n'
     'sink = {plugin = "sql", path = "daily.db", table = "days", replace_by = "day"}',
     "token.txt": "guest",
+    "tokens.env": "SHOP_1=first-long-token\nSHOP_2=second-long-token\n",
     "password.txt": "guest",
     "python": f'#!/bin/sh\nexec "{sys.executable}" "$@" --without-pip',
 }

@@ -38,10 +38,14 @@ TOML = {
     if kind == "toml"
 }
 FILES = {path.name: path.read_text() for path in (ROOT / "examples").glob("*.toml")}
-CONNECTIONS = dict.fromkeys(("api", "helpdesk"), "https://api.example.org") | {
-    name: f"postgresql://me@db.example.org/{name}"
-    for name in ("store", "store-copy", "shop", "reports", "warehouse", "dwh")
-}
+CONNECTIONS = (
+    dict.fromkeys(("api", "helpdesk"), "https://api.example.org")
+    | {
+        name: f"postgresql://me@db.example.org/{name}"
+        for name in ("store", "store-copy", "shop", "reports", "warehouse", "dwh")
+    }
+    | {"tracker": "https://tracker.example.org/"}
+)
 MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-01-01", "to": "2014-01-01"}}
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""

@@ -11,6 +11,8 @@ PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "
 API = {"plugin": "http", "url": "http://127.0.0.1:9/"}
 BUCKET = {"plugin": "csv", "path": "s3://shop/orders.csv", "s3": {"endpoint": "http://127.0.0.1:9"}}
 PATH_STYLE = BUCKET | {"s3": BUCKET["s3"] | {"addressing_style": "path"}}
+LIST = {"source": API | {"params": {"id": "{target.id}"}}, "sink": {"plugin": "jsonl", "path": "items"}}
+ITEMS = {"values": [{"id": 1}]}
 URL_SECRET = "HOOK_URL"
 """The name of a secret that the mesh must have."""
 
@@ -27,6 +29,8 @@ NEW_FEATURES = [
     NewFeature("/sink/s3/addressing_style", {"sink": PATH_STYLE}),
     NewFeature("/sink/url", {"sink": {"plugin": "http", "url": {"secret": URL_SECRET}}}),
     NewFeature("/expect/dismiss", {"expect": {"dismiss": "missing-pages"}}),
+    NewFeature("/targets/version", LIST | {"targets": ITEMS | {"version": "id"}}),
+    NewFeature("/targets/max_failed", LIST | {"targets": ITEMS | {"max_failed": 1}}),
 ]
 OLD_FEATURES = [
     {"source": BUCKET},

@@ -263,6 +263,7 @@ def _describe_task(scene: Scene, task: Task) -> Details:
             rate = f"{format_number(run.rate)}/s" if run.rate is not None and not run.finished_at else ""
             lag = "" if task.lag_s is None or task.changes else f"lag {format_duration(task.lag_s)}"
             details["rows"] = join_texts([f"{run.records.written:,}", rate, lag], "   ")
+            details["time"] = rows.describe_stage_times(scene.snapshot.shards)
         ended_at = parse_time(task.recent_runs[-1].finished_at) if task.recent_runs else None
         last = "" if ended_at is None else f"last {scene.format_time_since(ended_at)} ago"
         details["runs"] = join_texts(

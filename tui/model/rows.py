@@ -1,13 +1,14 @@
 """Puts a task and its parts into words: its endpoints, its tables, its shards and its sites. Pure."""
 
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
-from collect_node.schema.tasks import ForecastRange, StreamDetail, Task, TaskEndpoint, describe_steps
+from collect_node.schema.tasks import ForecastRange, Shard, StreamDetail, Task, TaskEndpoint, describe_steps
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 from tui.model.formats import format_counts, format_duration, format_number, parse_time
 from tui.model.snapshot import Snapshot
@@ -119,8 +120,16 @@ def describe_task(task: Task) -> str:
         _format_task_remark(task) or explain_state(task),
         *describe_avoided_hosts(task),
     ]
-    text = "; ".join(filter(None, parts))
-    return text if task.name else put_reason_first(text)  # its label already shows the request
+    return put_reason_first("; ".join(filter(None, parts)))
+
+
+def describe_stage_times(shards: Sequence[Shard]) -> str:
+    """Say where the time of a run has gone, as in "source 92 %   sinks 8 %"; "" if nothing was measured."""
+    seconds = Counter[str]()
+    for shard in shards:
+        seconds.update({stage: round(1000 * spent) for stage, spent in shard.seconds.items()})
+    shares = {stage: round(100 * spent / seconds.total()) for stage, spent in (+seconds).most_common()}
+    return "   ".join(f"{stage} {share} %" for stage, share in shares.items() if share)
 
 
 def format_endpoint(endpoint: TaskEndpoint) -> str:
@@ -221,7 +230,7 @@ def build_shard_rows(snapshot: Snapshot) -> list[ShardRow]:
             span=format_span(shard.from_, shard.to),
             position=format_position(shard.position),
             records=format_number(shard.records.written),
-            error=name_host(shard.error, shard.fault) if shard.error else "",
+            error=put_reason_first(name_host(shard.error, shard.fault)) if shard.error else "",
         )
         for shard in ranked
     ]

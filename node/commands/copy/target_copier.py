@@ -8,7 +8,7 @@ from collect_node._plugin.context import TARGET
 from collect_node._plugin.data import SinkContent
 from collect_node._plugin.remedies import format_target_option
 from collect_node._plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plurals import abbreviate_names
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
@@ -22,6 +22,7 @@ from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.features.targets.calls import EraseTargetJob, ListTargetsJob
 from node.features.targets.inspection import InspectTargetsJob
+from node.spec.targets import exceeds_max_failed
 from plugins.catalog.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, RetryRun
@@ -153,8 +154,17 @@ class TargetCopier(Copier):
         # For the same reason, a run in which only some targets have failed is added without its `code`.
         if task.state != "failed" or not totals.failed:
             self._finish_run(task, code if task.state == "failed" else "")
-        if totals.failed:
+        if totals.failed and (self._call.options.targets or exceeds_max_failed(self._call.job.task.spec, totals)):
             self._report_failures(totals, failed)
+        elif totals.failed:
+            self._summary.add_failed_targets(failed)
+            self.result.warnings.append(
+                f"{describe_failed_share(totals.failed, totals.listed)}, which targets.max_failed allows"
+            )
+        if totals.gone:
+            self.result.notes.append(
+                f"Gone from the source, and tried once a day: {format_count(totals.gone, 'target')}. Their rows stay."
+            )
         # The list could not be read. The run has only warned of that, but the command reports it as its error.
         if totals.list_error:
             self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]

@@ -57,6 +57,12 @@ def print_warnings(texts: Iterable[str]) -> None:
         print_warning(text)
 
 
+def print_progress(done: str, count: int, total: int) -> None:
+    """Print a line such as "checked 100 of 300" at every hundredth item. A short job prints none."""
+    if count % 100 == 0:
+        print(f"{done} {count:,} of {total:,}", file=sys.stderr)
+
+
 def print_item(item: T, build_row: Callable[[T], Mapping[str, Any]], form: OutputFormat) -> None:
     print_result(item, [build_row(item)], form)
 

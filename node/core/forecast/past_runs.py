@@ -210,7 +210,8 @@ class PastRuns:
         # A retry does only a part of the work. The first incremental run reads all existing data.
         if kind != "retry" and not (first and spec.mode == "incremental"):
             self._milliseconds.add(self.metrics["duration"] * 1000)
-            anomalies += self._find_anomalies(fact, judge=judge)
+            if not spec.skips_targets:  # the size of such a run depends on how much has changed
+                anomalies += self._find_anomalies(fact, judge=judge)
         return [*_check_expectations(spec, fact, self._backfill_end_ms), *(anomalies if spec.expect.anomalies else ())]
 
     def _find_anomalies(self, fact: RunFact, *, judge: bool) -> list[Anomaly]:

@@ -20,6 +20,9 @@ from state.merge import DesiredState, RunRequest
 
 BLOCKED = "blocked"
 """The status of an upstream task that cannot run because of its own upstream tasks."""
+BEHIND_FAILURE = "blocked by a failed run"
+"""The same, if the cause is a run that has not succeeded. That run has an alert of its own."""
+_UNSUCCESSFUL = ("partial", "failed", "last run partial", "last run failed")
 _TRIGGERED = "-000000-timed-after-"
 """Part of a run's id. Like a scheduled run, it has no command, and sorts before users' runs of the same second."""
 
@@ -115,6 +118,19 @@ def explain_stopped_tasks(awaited: list[UpstreamTask], tenant: str) -> str:
             texts.append(f"waits for the task {task.name}, which is cancelled; `collect run {ref}` starts it again")
         elif task.status == BLOCKED:
             texts.append(f"waits for the task {task.name}, which is blocked; `collect why {ref}` has the cause")
+    return "; ".join(texts)
+
+
+def explain_failed_tasks(awaited: list[UpstreamTask], tenant: str) -> str:
+    """Name the awaited tasks whose last run has not succeeded, or that wait for such a task. "" if there are none."""
+    option = "" if tenant == "default" else f" --tenant {tenant}"
+    texts = []
+    for task in awaited:
+        remedy = f"`collect why {task.name}{option}` has the cause"
+        if task.status in _UNSUCCESSFUL:
+            texts.append(f"waits for the task {task.name}, whose last run ended {task.status.split()[-1]}; {remedy}")
+        elif task.status == BEHIND_FAILURE:
+            texts.append(f"waits for the task {task.name}, which is blocked; {remedy}")
     return "; ".join(texts)
 
 

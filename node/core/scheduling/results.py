@@ -53,7 +53,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import AWAITS_USER, LiveTask, TaskKey, has_passed_on_doubted_rows
 from node.spec.diff_tasks import is_diff_task_name
-from node.spec.targets import is_failed_entry
+from node.spec.targets import exceeds_max_failed, is_failed_entry
 from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
 from state import merge
@@ -545,7 +545,8 @@ class ResultRecorder:
             self.finish_run(task, run, "failed", error=_describe_failure(run))
             return
         targets = run.shards.sum_totals().targets
-        if targets and (targets.failed or targets.list_error):
+        counts_failures = bool(run.request.targets) or exceeds_max_failed(run.effective.spec, targets)
+        if targets and (targets.list_error or (targets.failed and counts_failures)):
             self._finish_targets(task, run, targets)
         else:
             self.finish_run(task, run, _pick_success_state(task, run))
@@ -718,7 +719,8 @@ class ResultRecorder:
         if run.loaded is None:
             self._finish_load(task, run, state)
             is_good_load = state in GOOD_STATES and not error
-            if run.effective.spec.steps and is_good_load and not run.shards.sum_totals().lacks_targets:
+            spec = run.effective.spec
+            if spec.steps and is_good_load and not exceeds_max_failed(spec, run.shards.sum_totals().targets):
                 run.begin_steps(model.FinishedLoad(run.name, state, run.shards.sum_totals().written))
                 self.scheduler.unrecorded[task.id] = task
                 self.scheduler.schedule_wakeup(task, self.scheduler.now)
@@ -942,10 +944,11 @@ def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -
         return find_superseded_letter_ids(task.facts, run.name, root, replaced)
 
     # The `shard` of a target's letter is the target's id. If the run has not read all targets, only a new letter
-    # proves that it has read one.
+    # or `reread` proves that it has read one.
     letters = merge.list_dead_letters(task.facts)
-    has_read_all = not (targets.failed or targets.missing or run.request.targets)
+    has_read_all = not (targets.failed or targets.missing or run.request.targets or run.effective.spec.skips_targets)
     read = {letter.shard for name, letter in letters if has_read_all or name == run.name}
+    read.update(*(shard.totals.targets.reread for shard in run.shards.values() if shard.totals.targets))
     old = set(find_superseded_letter_ids(task.facts, run.name, root, {split_shard_key(target)[0] for target in read}))
     return [letter.id for _, letter in letters if letter.id in old and letter.shard in read]
 

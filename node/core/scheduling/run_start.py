@@ -12,6 +12,7 @@ from collect_node.plugin import Range, ShardPlan
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import (
+    ACCEPT_NEW_HINT,
     CONCURRENCY_HINT,
     FAILED_TARGETS,
     PUBLISHED_STREAMS_HINT,
@@ -501,6 +502,8 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     # Each call of `collect copy` is meant to append its rows, even if it takes the place of a failed one.
     if run.request.kind == "retry" and not job.run_policy.keeps_state_in_sink:
         job = structs.replace(job, hints={**job.hints, **_build_retry_hints(task, run)})
+    if run.request.accepted and run.effective.spec.skips_targets:
+        job = structs.replace(job, hints={**job.hints, ACCEPT_NEW_HINT: True})
     if run.effective.spec.has_target_scopes:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
     if run.effective.spec.has_one_result:  # the job retries its targets itself

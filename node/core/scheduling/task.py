@@ -20,6 +20,7 @@ from node.core.forecast.past_runs import PastRuns, find_past_runs
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dependencies import (
     UpstreamState,
+    explain_failed_tasks,
     explain_stopped_tasks,
     find_triggered_run,
     list_awaited_tasks,
@@ -569,13 +570,17 @@ class LiveTask:
             None if self.awaits_user else find_triggered_run(self.submission, self.facts, self.desired, self.upstream)
         )
 
-    def explain_blocking_upstream(self) -> str:
-        """Say why `after` starts no run until a user acts; "" if it can. Only the steward knows, between runs."""
+    def explain_blocking_upstream(self, *, with_failures: bool = True) -> str:
+        """Say why `after` starts no run until a user acts; "" if it can. Only the steward knows, between runs.
+
+        `with_failures`: an upstream run that has not succeeded counts too, unless this task has a schedule.
+        """
         upstream = self.upstream
         if self.run is not None or upstream is None or upstream.after != self.effective.spec.after:
             return ""
         awaited = list_awaited_tasks(self.submission, self.facts, self.desired, upstream)
-        return upstream.problem or explain_stopped_tasks(awaited, self.tenant)
+        failures = explain_failed_tasks(awaited, self.tenant) if with_failures and not self.scheduled else ""
+        return upstream.problem or explain_stopped_tasks(awaited, self.tenant) or failures
 
     def is_cancelled(self, request: RunRequest) -> bool:
         if request.run in self.desired.abandoned:

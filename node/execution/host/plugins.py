@@ -37,7 +37,16 @@ from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.base.calls import Ask
 from node.base.problems import Refused
-from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, PAGE_END_HINT, Job, JobKey, JobKind, JobStep
+from node.core.protocol.jobs import (
+    CHANGED_HINT,
+    CONCURRENCY_HINT,
+    CONNECTION_TEST,
+    PAGE_END_HINT,
+    Job,
+    JobKey,
+    JobKind,
+    JobStep,
+)
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
@@ -396,6 +405,7 @@ class JobPlugins:
             context,
             task_key=self._get_names(info.spec).source_key,
             expects_one_record=info.spec.expect.records == 1,
+            has_changed=CHANGED_HINT in info.job.hints,
             page_end=info.job.hints.get(PAGE_END_HINT, ""),
             discards_records=info.discards_records,
             **info.describe_run(),

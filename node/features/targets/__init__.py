@@ -11,6 +11,8 @@ only counts, so its state does not grow with the list.
     scope     narrows a job to one target
     jobs      chooses what carries out a job
     planning  reads the list, and cuts it into shards
+    versions  decides which targets are due, if the list has their versions
+    gone      tells a deleted item from an API that has withdrawn its permission
     shards    runs the targets of a shard, retries them and reports
     queues    decides which target is read next, and when one has failed for good, in both layouts
     waiting   for how long a list waits for a host that is down
@@ -32,7 +34,7 @@ only counts, so its state does not grow with the list.
     one_result  the other layout: targets without a cursor, whose rows have no scopes
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
-published. The status is only for people: no cursor depends on it.
+published. No cursor depends on the status, so a lost status only repeats requests.
 
 `node.job_catalog` lists the handlers of these jobs. The engine also imports `one_result.source` and `trial`, inside the
 functions that need them. May import `node.execution`.

@@ -33,7 +33,7 @@ from node.execution.jobs.failures import build_failure_report
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.shards import ShardRun
 from node.features.targets.logs import enter_log
-from node.features.targets.model import ListedTarget, TargetStatus
+from node.features.targets.model import ListedTarget, StoredTarget, TargetStatus
 from node.features.targets.moves import (
     DEFAULT_ATTEMPTS,
     MOVE_MEMORY,
@@ -311,7 +311,7 @@ class FollowingShard:
         # A command follows only its own list, because other commands may store theirs in the same place.
         if own := self._own_list:
             stored = [
-                (ListedTarget(own[listed.target.id], listed.listed_ms), status)
+                StoredTarget(ListedTarget(own[listed.target.id], listed.listed_ms), status)
                 for listed, status in stored
                 if listed.target.id in own
             ]
@@ -337,7 +337,7 @@ class FollowingShard:
                 self._plugins.notices.log_masked_event("targets", "their status was not saved", error=str(error))
 
     async def _refresh_list(self) -> None:
-        targets, self._list_error, _ = await refresh_list(self._plugins)
+        targets, _, self._list_error, _ = await refresh_list(self._plugins)
         if not self._job.run_policy.shares_target_list and not (self._list_error and self._own_list):
             self._own_list = {target.id: target for target in targets}
 

@@ -65,7 +65,7 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     )
     if call.targets or call.count:
         chosen = await _choose_targets(plugins, call.targets, previous)
-        stored = [(listed, status) for listed, status in stored if listed.target.id in chosen]
+        stored = [each for each in stored if each.listed.target.id in chosen]
 
     stored.sort(key=lambda entry: (entry[1].success_ms, entry[1].rows), reverse=True)
     writers = group_pairs((table, listed.target.id) for listed, status in stored for table in status.tables.items())

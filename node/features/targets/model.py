@@ -1,6 +1,6 @@
 """What a sink stores about each target, besides its rows and its cursors."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -9,11 +9,16 @@ from node.spec.targets import Target
 
 
 class ListedTarget(msgspec.Struct, frozen=True, omit_defaults=True):
-    """An entry of the stored list. `listed_ms`: when it first appeared. `is_missing`: it has left the list."""
+    """An entry of the stored list. `listed_ms`: when it first appeared. `is_missing`: it has left the list.
+
+    Only a task with `targets.version` has a `stamp` and a `basis`; see `versions`.
+    """
 
     target: Target
     listed_ms: int = 0
     is_missing: bool = False
+    stamp: int = 0
+    basis: str = ""
 
 
 class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -29,6 +34,12 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         moves, moved_ms: How often it has made its shard move to another host in that run, and when it last has.
         has_given_up: That run has no attempt left for it.
 
+    Only with `targets.version`:
+        stamp: The `ListedTarget.stamp` of its last attempt.
+        is_gone: Two runs have not found it, although its API has answered for another target.
+        filled_tables: The tables in which it is known to have rows.
+        has_had_letters: One of its runs has rejected rows.
+
     """
 
     run: str = ""
@@ -43,3 +54,12 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     moves: int = 0
     moved_ms: int = 0
     has_given_up: bool = False
+    stamp: int = 0
+    is_gone: bool = False
+    filled_tables: tuple[str, ...] = ()
+    has_had_letters: bool = False
+
+
+class StoredTarget(NamedTuple):
+    listed: ListedTarget
+    status: TargetStatus

@@ -3,7 +3,8 @@
 import asyncio
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,6 +22,7 @@ from node.features.targets.moves import count_allowed_moves
 from node.features.targets.replication_slots import require_free_replication_slots
 from node.features.targets.scope import TARGETS_PER_NODE
 from node.features.targets.store import TargetStore
+from node.features.targets.versions import is_due, stamp_entries
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from plugins.shared.tables.scopes import hash_scope
 
@@ -34,14 +36,24 @@ TARGETS_PER_SHARD = 8
 _SAME_DIGEST = "its id has the same digest as that of another target; give it another id"
 
 
-async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | None]:
-    """Return the targets, and the error for which they are those of the previous list.
+class RunList(NamedTuple):
+    """The `targets` of a run, and those of them that are `due`. After an `error`, they are the previous ones."""
 
-    Raises that error if the run cannot use a previous list, or if the plan should be tried on another host.
+    targets: list[Target]
+    due: list[Target]
+    error: str = ""
+    fault: Fault | None = None
+
+
+async def refresh_list(plugins: JobPlugins) -> RunList:
+    """Read the list, and store what has changed.
+
+    Raises the error of the list if the run cannot use a previous list, or if the plan should be tried on another host.
     """
     store = TargetStore(plugins)
-    stored = {listed.target.id: listed for listed, _ in await store.read_targets()}
-    previous = [listed.target for listed in stored.values() if not listed.is_missing]
+    stored = {each.listed.target.id: each for each in await store.read_targets()}
+    targets = previous = [listed.target for listed, _ in stored.values() if not listed.is_missing]
+    list_error, fault = "", None
     try:
         async with asyncio.timeout(LIST_TIMEOUT):
             targets = await read_run_targets(plugins, previous)
@@ -55,25 +67,40 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | 
         may_be_local = failure.fault is not None and failure.fault.may_be_local
         if may_be_local and job.key.kind == JobKind.PLAN and job.attempt <= count_allowed_moves(plugins.info):
             raise
-        return previous, failure.error, failure.fault
+        targets, list_error, fault = previous, failure.error, failure.fault
 
     targets = list(_separate_digests(targets, stored))
-    entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
     now_ms = int(plugins.process_host.clock() * 1000)
-    for target in targets:
-        entries[target.id] = ListedTarget(target, stored[target.id].listed_ms if target.id in stored else now_ms)
+    present = [
+        ListedTarget(target, stored[target.id].listed.listed_ms if target.id in stored else now_ms)
+        for target in targets
+    ]
+    if plugins.info.spec.skips_targets:
+        present = await stamp_entries(plugins, present, stored)
+    entries = {listed.target.id: listed for listed in present}
+    entries |= {name: replace(listed, is_missing=True) for name, (listed, _) in stored.items() if name not in entries}
 
     # A label such as "(row 7)" stands for an entry without a valid id. It never has rows, so once the entry is
     # corrected it is removed, and not kept as a missing target.
     corrected = [name for name, listed in entries.items() if listed.is_missing and ROW_LABEL.fullmatch(name)]
     await store.remove_target(*(entries.pop(name).target.id for name in corrected))
-    if changed := [listed for name, listed in entries.items() if listed != stored.get(name)]:
+    if changed := [listed for name, listed in entries.items() if name not in stored or listed != stored[name].listed]:
         await store.write_list(changed)
-    return targets, "", None
+
+    load_ms = plugins.info.job.load_ms
+    due = [
+        listed.target
+        for listed in present
+        if listed.target.id not in stored or is_due(listed, stored[listed.target.id].status, load_ms)
+    ]
+    return RunList(targets, due, list_error, fault)
 
 
-def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Iterator[Target]:
+def _separate_digests(targets: Sequence[Target], stored: Collection[str]) -> Iterator[Target]:
     """Two ids with one digest would share their state. The newer one fails, under an id with a digest of its own."""
+    if all(target.id in stored for target in targets):
+        yield from targets
+        return
     owners = {hash_scope(name): name for name in stored}
     for target in targets:
         owners.setdefault(hash_scope(target.id), target.id)
@@ -85,15 +112,15 @@ def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Itera
 
 
 async def plan_targets(plugins: JobPlugins) -> PlannedReport:
-    """Divide the targets into shards. The `snapshot` of the first shard is the error of the list, if it has one."""
+    """Divide the targets into shards. The `snapshot` of a shard is the error of the list, if it has one."""
     job = plugins.info.job
-    targets, list_error, fault = await refresh_list(plugins)
+    targets, due, list_error, fault = await refresh_list(plugins)
     if plugins.info.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
         chosen = targets
         for name in sorted(set(job.targets) - {target.id for target in targets}):
             plugins.notices.report(as_warning(f"the list has no target {name!r}"))
     else:
-        chosen = [find_target(targets, name) for name in job.targets] or targets
+        chosen = [find_target(targets, name) for name in job.targets] or due
 
     if plugins.info.captures_changes:
         await require_free_replication_slots(plugins, targets)
@@ -104,7 +131,7 @@ async def plan_targets(plugins: JobPlugins) -> PlannedReport:
         shards = [replace(shard, columns=digest) for shard in shards]
     if list_error:
         plugins.notices.report(as_warning(f"the run uses the previous list of targets: {list_error}"))
-        shards[0] = replace(shards[0], snapshot=list_error)
+        shards = [replace(shard, snapshot=list_error) for shard in shards]
     counts = plugins.notices.pending.select_messages()
     return PlannedReport(**job.report_header, plans=tuple(shards), counts=counts, error=list_error, fault=fault)
 
@@ -129,7 +156,7 @@ def _count_shards(info: JobInfo) -> int:
 
 def cut_shards(digests: Sequence[str], count: int) -> list[ShardPlan]:
     """Cut all possible digests into ranges that have equally many of these sorted ones. A key is "LOW-HIGH"."""
-    if not digests:  # the shard only counts the targets that have left the list
+    if not digests:  # the shard only counts the targets that are unchanged or have left the list
         return [ShardPlan(key="0-g")]
 
     count = min(count, len(digests))

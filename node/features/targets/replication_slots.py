@@ -76,9 +76,9 @@ async def handle_slots(task: JobPlugins) -> list[TargetReplicationSlot]:
     """Carry out a `ReplicationSlotsJob`."""
     call = ReplicationSlotsJob.from_job(task.info.job)
     stored = await TargetStore(task).read_targets()
-    stored = [(listed, status) for listed, status in stored if status.success_ms or not listed.target.error]
+    stored = [each for each in stored if each.status.success_ms or not each.listed.target.error]
     if not call.drops:  # the replication slot of a target that is being followed needs no measuring
-        stored = [(listed, status) for listed, status in stored if listed.is_missing or not _is_fresh(task, status)]
+        stored = [each for each in stored if each.listed.is_missing or not _is_fresh(task, each.status)]
     return await asyncio.gather(*(_handle_slot(task, listed, call) for listed, _ in stored))
 
 

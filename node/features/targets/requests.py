@@ -37,7 +37,7 @@ async def list_targets(plugins: JobPlugins) -> TargetPage:
 def _describe_target(info: JobInfo, listed: ListedTarget, status: TargetStatus) -> TargetItem:
     outcome: TargetState = "succeeded" if status.success_ms else "pending"
     if status.error:
-        outcome = "failed"
+        outcome = "gone" if status.is_gone else "failed"
     if listed.is_missing:
         outcome = "missing"
 

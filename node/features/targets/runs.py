@@ -6,6 +6,7 @@ commit, the plan is stored in the sink, because the positions mean nothing witho
 
 import dataclasses
 import functools
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -49,7 +50,7 @@ from node.features.targets.tables import PlannedTable, TablePlanner
 from node.spec.masks import hides_cursor
 from node.spec.targets import Target
 from plugins.catalog.capabilities import RunCommit, require_capability
-from state.facts import BoundNames, Totals
+from state.facts import BoundNames, StageTimes, Totals
 
 STALL_TIMEOUT = 900.0
 """Seconds without a batch after which a target fails, if the task has no timeout. The next run waits for this one."""
@@ -133,11 +134,13 @@ class _JobEnded(Exception):
 class TargetRun:
     """One attempt at one target. `task`: the plugins of the shard. `dead_budget`: see `Job`.
 
+    `changed_ms`: see `CHANGED_HINT`; 0 if the target has no version.
+
     Afterwards, `status` has its tables and rows, and `failures` the last reports of the tables that are not published.
     """
 
     def __init__(
-        self, task: JobPlugins, target: Target, status: TargetStatus, *, attempt: int, dead_budget: int
+        self, task: JobPlugins, target: Target, status: TargetStatus, *, attempt: int, dead_budget: int, changed_ms: int
     ) -> None:
         self.target = target
         self.status = replace(status, rows=0)
@@ -149,7 +152,9 @@ class TargetRun:
         self.failures: list[JobReport] = []
         self.first_row_deadline = math.inf
         """The monotonic time at which it fails if it has read nothing, because the next run is due."""
+        self.spent: StageTimes = ()
         self._task = task
+        self._changed_ms = changed_ms
         self._dead_budget = dead_budget
         self._timeout = task.info.spec.limits.timeout
         self._deadline = self.started_at + (self._timeout or STALL_TIMEOUT)
@@ -187,7 +192,9 @@ class TargetRun:
 
         Returns whether a table has only completed an earlier run, and must be read again for its newer rows.
         """
-        plugins = enter_target(self._task, self.target, attempt=self.attempt, dead_budget=self._dead_budget)
+        plugins = enter_target(
+            self._task, self.target, attempt=self.attempt, dead_budget=self._dead_budget, changed_ms=self._changed_ms
+        )
         plugins.is_run_reading = self._is_reading
         planner = TablePlanner(self._task.info, plugins, may_continue=may_continue)
         is_first_pass = not self.status.rows
@@ -230,6 +237,9 @@ class TargetRun:
             cursors[stream.name] = cursor
         tables = status.tables | {stream.name: stream.label}
         self.status = replace(status, rows=status.rows + state.rows, cursors=cursors, tables=tables)
+        if self._changed_ms and (state.rows or stream.mode == "full"):
+            others = [name for name in status.filled_tables if name != stream.name]
+            self.status = replace(self.status, filled_tables=(*others, stream.name) if state.rows else tuple(others))
 
     async def _copy_or_rewind(self, planner: TablePlanner, table: PlannedTable) -> Checkpoint:
         """Copy a table. If its sink turns out to lack rows, plan it again from there. Raises _JobEnded."""
@@ -326,6 +336,7 @@ class TargetRun:
         self._job = None
         self.progress = JobCounts()
         self.totals = self.totals.add(_to_totals(self._report))
+        self.spent = add_stage_times(self.spent, self._report.spent)
         if self._report.state != "done":
             raise _JobEnded(self._report)
         return self._report
@@ -335,6 +346,10 @@ class TargetRun:
             self._deadline = self._task.process_host.monotonic() + STALL_TIMEOUT
         self._report = report
         self.progress = report.counts
+
+
+def add_stage_times(one: StageTimes, other: StageTimes) -> StageTimes:
+    return tuple(map(sum, itertools.zip_longest(one, other, fillvalue=0)))
 
 
 def _build_shard_job(table: PlannedTable, index: int) -> Job:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.context import Budget
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import CONCURRENCY_HINT, PAGE_END_HINT
+from node.core.protocol.jobs import CHANGED_HINT, CONCURRENCY_HINT, PAGE_END_HINT
 from node.execution.host.plugin_context import RateLimiter
 from node.execution.host.plugins import JobPlugins
 from node.features.targets.lists import render_spec
@@ -60,11 +60,15 @@ def limit_target_rate(plugins: JobPlugins) -> Budget:
     return _TargetBudget(RateLimiter(section.rate, plugins.process_host.monotonic), plugins.budget)
 
 
-def enter_target(plugins: JobPlugins, target: Target, **changes: Any) -> JobPlugins:
-    """Return plugins that also read the source of the target. Raises CollectError if its entry cannot be used."""
+def enter_target(plugins: JobPlugins, target: Target, *, changed_ms: int = 0, **changes: Any) -> JobPlugins:
+    """Return plugins that also read the source of the target. Raises CollectError if its entry cannot be used.
+
+    `changed_ms`: see `CHANGED_HINT`.
+    """
     spec = render_spec(plugins, target)
     limits = replace(spec.limits, concurrency=spec.limits.concurrency or TARGETS_PER_NODE)  # many may share a host
-    return enter_scope(plugins, target.id, replace(spec, limits=limits), hints=build_page_hints(target), **changes)
+    hints = build_page_hints(target) | ({CHANGED_HINT: changed_ms} if changed_ms else {})
+    return enter_scope(plugins, target.id, replace(spec, limits=limits), hints=hints, **changes)
 
 
 def build_page_hints(target: Target) -> dict[str, Any]:

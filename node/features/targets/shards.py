@@ -9,6 +9,7 @@ the shard wait for it. Other targets, such as databases, fail independently of e
 
 import asyncio
 import functools
+import itertools
 import math
 import random
 from collections.abc import Callable, Mapping, Sequence
@@ -36,15 +37,17 @@ from node.core.scheduling.server_keys import classify_failure
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
+from node.features.targets.gone import select_gone_targets
 from node.features.targets.lists import find_host
-from node.features.targets.model import ListedTarget, TargetStatus
+from node.features.targets.model import ListedTarget, StoredTarget, TargetStatus
 from node.features.targets.moves import DEFAULT_ATTEMPTS, add_local_failure, forget_earlier_run, should_move
 from node.features.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.features.targets.queues import Attempt, HostCheck, TargetQueues
 from node.features.targets.readers import TargetReader
 from node.features.targets.references import ReferenceTargets
-from node.features.targets.runs import TargetRun
+from node.features.targets.runs import TargetRun, add_stage_times
 from node.features.targets.store import TargetStore
+from node.features.targets.versions import GONE_CODES, is_due, is_not_found
 from node.features.targets.waiting import FEW_HOSTS, WaitPolicy, is_retry, report_wait
 from node.features.targets.warnings import TargetWarnings
 from node.spec.schedule import find_next_instant
@@ -52,7 +55,7 @@ from node.spec.target_templates import has_variable_host
 from node.spec.targets import Target, has_variable_connection
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.shared.tables.scopes import hash_scope
-from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
+from state.facts import MAX_TARGET_ERRORS, StageTimes, TargetTotals, Totals
 
 SLOW_FAILURE = 10.0
 """Seconds after which an attempt that has read nothing counts as hanging."""
@@ -65,6 +68,8 @@ MIN_SAMPLE_OF_HOSTS = 10
 """The fewest targets from which a shard concludes that its list has only a few hosts."""
 MAX_ERROR_LENGTH = 500
 """The characters of an error that a shard reports, because every replica stores it."""
+MAX_REREAD = 500
+"""The most ids in `TargetTotals.reread`, for the same reason. The old dead letters of further targets stay."""
 
 
 class TargetShard:
@@ -96,6 +101,12 @@ class TargetShard:
         self._warnings = TargetWarnings()
         self._totals = Totals()
         self._ended = 0
+        self._spent: StageTimes = ()
+        self._started_at = self._now()
+        self._not_found = set[str]()
+        """The targets that an earlier run has not found in their present version."""
+        # The plan passes an error in reading the list of targets as the `snapshot` of its shards.
+        self._list_error: str = (self._job.plan and self._job.plan.snapshot) or ""
 
     async def run(self) -> JobReport:
         """Run the targets until all have ended or the job must stop. Returns its last report."""
@@ -120,15 +131,32 @@ class TargetShard:
             await saving
 
         await self._save_statuses()
-        # The plan passes an error in reading the list of targets as the `snapshot` of its first shard.
-        list_error = (self._job.plan and self._job.plan.snapshot) or ""
-        targets = count_targets(self._listed, self._statuses, list_error)
         if self._moving or self._queues.open_targets:
-            return add_local_failure(self._build_report(StoppedReport, targets), self._moving)
+            return add_local_failure(self._build_report(StoppedReport, self._count_targets()), self._moving)
+        await self._mark_gone_targets()
         given_up = (status for status in self._statuses.values() if status.has_given_up)
-        return add_local_failure(self._build_report(DoneReport, targets), given_up)
+        return add_local_failure(self._build_report(DoneReport, self._count_targets()), given_up)
 
-    async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
+    async def _mark_gone_targets(self) -> None:
+        suspects = (
+            self._listed[name].target
+            for name in self._not_found
+            if is_not_found(self._statuses[name]) and not self._statuses[name].is_gone
+        )
+        for target in await select_gone_targets(self._plugins, suspects):
+            self._statuses[target.id] = self._unsaved[target.id] = replace(self._statuses[target.id], is_gone=True)
+        await self._save_statuses()
+
+    def _count_targets(self) -> TargetTotals:
+        reread = (
+            name
+            for name, status in self._statuses.items()
+            if status.has_had_letters and status.attempt_ms == status.success_ms == self._job.load_ms
+        )
+        totals = count_targets(self._listed, self._statuses, self._list_error)
+        return replace(totals, reread=tuple(itertools.islice(reread, MAX_REREAD)))
+
+    async def _read_range(self) -> list[StoredTarget]:
         """Read the targets of this shard. A command checks that the stored list is still the one that it planned."""
         low, high = self._job.key.shard.split("-")
         if not (planned := self._job.plan and self._job.plan.columns):
@@ -136,7 +164,7 @@ class TargetShard:
         stored = await self._store.read_targets()
         if hash_list(listed.target for listed, _ in stored if not listed.is_missing) != planned:
             raise Permanent("another copy is writing there with another list; run one after the other", code="targets")
-        return [(listed, status) for listed, status in stored if low <= hash_scope(listed.target.id) < high]
+        return [each for each in stored if low <= hash_scope(each.listed.target.id) < high]
 
     async def _queue_targets(self) -> None:
         job = self._job
@@ -150,8 +178,17 @@ class TargetShard:
                 continue
             if status.has_given_up or (status.run, status.success_ms) == (job.key.run, job.load_ms):
                 self._count_end(status)
-            else:
+            elif job.targets or is_due(listed, status, job.load_ms):
                 self._names.append(name)
+                if (
+                    is_not_found(status)
+                    and 0 < listed.stamp == status.stamp
+                    and status.attempt_ms < job.load_ms
+                    and not job.targets
+                ):
+                    self._not_found.add(name)
+            elif not (status.error or self._list_error):
+                self._statuses[name] = replace(status, success_ms=job.load_ms)  # the list vouches for it; not saved
         self._is_first_host = not any(status.moves for status in self._statuses.values())
         self._create_queues()
 
@@ -210,7 +247,10 @@ class TargetShard:
         self._attempts[target.id] = attempt
 
         budget = max(0, self._job.dead_budget - self._totals.dead)
-        run = TargetRun(self._plugins, target, status, attempt=attempt.number, dead_budget=budget)
+        changed_ms = min(self._listed[target.id].stamp, self._job.load_ms)
+        run = TargetRun(
+            self._plugins, target, status, attempt=attempt.number, dead_budget=budget, changed_ms=changed_ms
+        )
         if self._has_hung_lately(run.status) and not self._job.targets:
             run.first_row_deadline = run.started_at + max(SLOW_FAILURE, self._measure_time_to_next_run())
         self._running[asyncio.create_task(self._run_target(run))] = run
@@ -233,11 +273,17 @@ class TargetShard:
         if attempt.failure is None:  # its rows are those of an earlier run
             status = replace(status, rows=0, run=self._job.key.run, attempt_ms=self._job.load_ms)
         fault = replace(failure.fault or Fault(code=failure.code), host=self._job.host)
-        status = replace(status, error=failure.error, fault=fault, has_given_up=True)
+        status = self._stamp_status(name, replace(status, error=failure.error, fault=fault, has_given_up=True))
 
         self._count_end(status)
         self._statuses[name] = status
         self._unsaved[name] = status
+
+    def _stamp_status(self, name: str, status: TargetStatus) -> TargetStatus:
+        """Add the version that an attempt was for. The stamp of a later run may be for another definition."""
+        stamp = self._listed[name].stamp
+        is_gone = status.is_gone and name in self._not_found and is_not_found(status)
+        return replace(status, stamp=stamp if stamp <= self._job.load_ms else 0, is_gone=is_gone)
 
     def _has_hung_lately(self, status: TargetStatus) -> bool:
         return bool(status.hung_ms) and self._plugins.process_host.clock() - status.hung_ms / 1000 < HANG_MEMORY
@@ -283,17 +329,21 @@ class TargetShard:
         self._totals = self._totals.add(replace(run.totals, written=0, warnings=(), notices=notices))
         for text in run.totals.warnings:
             self._warnings.add(name, text)
+        self._spent = add_stage_times(self._spent, run.spent)
 
         status = replace(run.status, run=self._job.key.run, attempt_ms=self._job.load_ms)
         if any(failure.state == "stopped" for failure in run.failures):
             self._queues.end_attempt(attempt, retry_at=self._now())
             return
         if run.failures:
-            failure = run.failures[0]
+            failure = min(run.failures, key=lambda each: each.code in GONE_CODES)  # another error must not go quiet
             fault = replace(failure.fault or Fault(code=failure.code), host=self._job.host)
             status = replace(status, error=failure.error, fault=fault)
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
+        status = self._stamp_status(name, status)
+        if run.totals.dead and status.stamp:
+            status = replace(status, has_had_letters=True)
 
         if not self._has_hung(run):
             status = replace(status, hung_ms=0)
@@ -379,7 +429,14 @@ class TargetShard:
         written = self._totals.written + sum(run.status.rows + run.progress.written for run in self._running.values())
         totals = replace(self._totals, read=read, written=written, warnings=warnings, targets=targets)
         counts = JobCounts(*msgspec.structs.astuple(totals))
-        return report_type(**self._job.report_header, counts=counts, initial_records=0, reached=self._ended)
+        return report_type(
+            **self._job.report_header, counts=counts, initial_records=0, reached=self._ended, spent=self._divide_time()
+        )
+
+    def _divide_time(self) -> StageTimes:
+        """Divide the time of the shard among the stages. Its targets run side by side, so their sum is larger."""
+        share = min(1.0, 1000 * (self._now() - self._started_at) / max(1, sum(self._spent)))
+        return tuple(int(ms * share) for ms in self._spent)
 
 
 def count_targets(
@@ -387,6 +444,9 @@ def count_targets(
 ) -> TargetTotals:
     """Sum up the states of the targets. Of their errors, those of this run come first."""
     listed = {name: statuses[name] for name, entry in entries.items() if not entry.is_missing}
+    missing = len(entries) - len(listed)
+    gone = sum(status.is_gone for status in listed.values())
+    listed = {name: status for name, status in listed.items() if not status.is_gone}
     succeeded = sum(bool(status.success_ms and not status.error) for status in listed.values())
     success_times = [status.success_ms or entries[name].listed_ms for name, status in listed.items()]
 
@@ -395,11 +455,12 @@ def count_targets(
         (name, listed[name].error[:MAX_ERROR_LENGTH], listed[name].fault) for _, name in failed[:MAX_TARGET_ERRORS]
     )
     return TargetTotals(
-        listed=len(listed),
+        listed=len(listed) + gone,
         succeeded=succeeded,
         failed=len(failed),
-        missing=len(entries) - len(listed),
+        missing=missing,
         oldest_success_ms=min(success_times, default=0),
         errors=errors,
         list_error=list_error,
+        gone=gone,
     )

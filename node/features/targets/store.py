@@ -9,7 +9,7 @@ import msgspec
 from collect_node.schema.spec import PluginTable
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import hash_parts
-from node.features.targets.model import ListedTarget, TargetStatus
+from node.features.targets.model import ListedTarget, StoredTarget, TargetStatus
 from node.spec.streams import has_placeholder
 from plugins.catalog.capabilities import SCOPE_DIGESTS, KeepsScopes, ScopePart, require_capability
 from plugins.shared.tables.scopes import hash_scope
@@ -27,12 +27,13 @@ class TargetStore:
 
     plugins: JobPlugins
 
-    async def read_targets(self, low: str = "", high: str = "g") -> list[tuple[ListedTarget, TargetStatus]]:
+    async def read_targets(self, low: str = "", high: str = "g") -> list[StoredTarget]:
         """Read the targets with `low <= hash_scope(id) < high`, in that order."""
         async with open_scopes(self.plugins) as sink:
             scopes = await sink.read_scopes(self._name_list(), range(*map(_parse_digest, (low, high))))
         return [
-            (_decode_listing(text), _decode_status(status) if status else TargetStatus()) for text, status in scopes
+            StoredTarget(_decode_listing(text), _decode_status(status) if status else TargetStatus())
+            for text, status in scopes
         ]
 
     async def write_list(self, changed: Sequence[ListedTarget]) -> None:

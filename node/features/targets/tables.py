@@ -16,7 +16,15 @@ from collect_node._plugin.final_state import read_final_state
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import build_superseded_error
 from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, RESTORED_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
+from node.core.protocol.jobs import (
+    ACCEPT_NEW_HINT,
+    CHANGED_HINT,
+    RESTORED_HINT,
+    RETRIED_RUN_HINT,
+    FixedPlan,
+    Job,
+    JobKind,
+)
 from node.core.protocol.streams import is_restore_fault, narrow_job
 from node.execution.checks.rewinds import may_be_restored
 from node.execution.checks.shared_names import bind_sampled_names
@@ -104,6 +112,9 @@ class TablePlanner(planning.RunPlanner):
         self._last_fault: Fault | None = None
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
+        changed_ms = plugins.info.job.hints.get(CHANGED_HINT)
+        self._oldest_valid_run = _format_run_start(changed_ms) if changed_ms else ""
+        """The rows of earlier runs may be those of another version of the target."""
         self._stored: dict[str, tuple[SinkHistory, TaskIdentity | None, TargetTableState | None]] = {}
         self.tables: list[PlannedTable] = []
         self.finished: list[TargetTableState] = []
@@ -206,8 +217,9 @@ class TablePlanner(planning.RunPlanner):
 
     async def _plan_table(self, source: Source, stream: StreamPlan) -> None:
         """Add a table to `tables`, or to `finished` if an earlier attempt at this run has published it."""
-        _, identity, state = self._stored[stream.name]
-        if state and state.stream.run == self._run:
+        history, identity, state = self._stored[stream.name]
+        has_same_version = history.run >= self._oldest_valid_run
+        if state and state.stream.run == self._run and has_same_version:
             await self._repeat_publication(state.stream)
             self.finished.append(state)
             return
@@ -217,7 +229,7 @@ class TablePlanner(planning.RunPlanner):
             is_listed = stream.name in self._known
             known = KnownTable(plugins=self._plugins, before=state, now=now, identity=identity, is_listed=is_listed)
             stream = known.plan_start()
-            if self._is_appended_already(stream, state.stream):
+            if self._is_appended_already(stream, state.stream) and has_same_version:
                 await self._repeat_publication(state.stream)
                 self.finished.append(state)
                 return
@@ -328,13 +340,15 @@ class TablePlanner(planning.RunPlanner):
         assert past is not None
 
         digest = hash_parts(self._address, stream.generation, stream.reset, stream.reload)[:6]
-        run = f"{format_run_instant(job.load_ms)}-{job.load_ms % 1000:03d}-{digest}"
+        run = f"{_format_run_start(job.load_ms)}-{digest}"
         if history.run >= run:
             raise build_superseded_error(whole.key.run, history.run)
 
         # `identity.run` began last. It can be continued if it is unpublished, and its positions mean the same
         # (`digest`).
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
+        if stream.mode == "full" and begun < self._oldest_valid_run:
+            begun = ""
         # Each call of a command is a new task. Adopt the identity of the earlier call, so that the sink is not foreign.
         adopts_identity = job.run_policy.keeps_state_in_sink
         if adopts_identity and identity and identity.is_command and not identity.belongs_to_task(past):
@@ -357,6 +371,10 @@ class TablePlanner(planning.RunPlanner):
             stream=job.stream if stream.name else None,
             stream_states={} if stream.name else whole.stream_states,
         )
+
+
+def _format_run_start(ms: int) -> str:
+    return f"{format_run_instant(ms)}-{ms % 1000:03d}"
 
 
 def _warn_of_settings(plugins: JobPlugins, stream: StreamPlan, earlier: TargetTableState | None) -> None:

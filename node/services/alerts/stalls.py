@@ -91,7 +91,7 @@ class StallDetector:
 
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
         name = task.submission.name or str(task.id)
-        if blocked := explain_blocked_task(self._core, task):
+        if blocked := explain_blocked_task(self._core, task, with_failures=False):  # those have their own alert
             yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)), blocked[1])
         elif task.desired.paused or self._rate_queues.is_in_outage(task):
             return

@@ -52,8 +52,11 @@ SYNC_INTERVAL = 0.5
 """Seconds between two comparisons with the catalog."""
 RETRY_INTERVAL = 30.0
 """Seconds after which a node tries again to write a secret that it could not write."""
-MAX_NAMES_PER_TENANT = 2000
-"""Names that a tenant may ever use for secrets and connections. The catalog keeps deleted ones too."""
+DEFAULT_MAX_SECRETS = 5000
+"""The quota `max_secrets` of a tenant that has none. Every node sends all others the names and hosts of its secrets."""
+MIN_NAMES_PER_TENANT = 2000
+"""A tenant may ever use so many names for secrets and connections, and twice its quota of secrets on top. The catalog
+keeps deleted ones too."""
 
 
 class StoreSecret(Call[bool], name="secret-store"):
@@ -145,17 +148,22 @@ class SecretDistribution:
         ownership = self._host.core.ownership
         return {node: ownership.members[node].meta.name for node in ownership.get_live_nodes()}
 
+    def get_max_secrets(self, tenant: str) -> int:
+        policy = self._host.quotas.get_policy(tenant)
+        return DEFAULT_MAX_SECRETS if policy is None or policy.max_secrets is None else policy.max_secrets
+
     def require_room(self, tenant: str | None, name: str) -> None:
         """Raise Refused if the token of a tenant would add one name too many to the catalog."""
         if tenant is None or self.catalog.get(name.encode()) is not None:
             return
         epoch = self._host.settings.get_tenant_epoch(tenant)
         names = (version.name for version in self.catalog.list_versions() if version.tenant_epoch >= epoch)
-        if sum(parse_secret_owner(known) == tenant for known in names) >= MAX_NAMES_PER_TENANT:
+        limit = MIN_NAMES_PER_TENANT + 2 * self.get_max_secrets(tenant)
+        if sum(parse_secret_owner(known) == tenant for known in names) >= limit:
             raise build_refusal(
                 403,
                 "too-many-secrets",
-                f"a tenant may use {MAX_NAMES_PER_TENANT} names for secrets and connections: reuse a deleted one",
+                f"a tenant may use {limit:,} names for secrets and connections: reuse a deleted one",
             )
 
     async def publish_change(

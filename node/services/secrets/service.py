@@ -34,8 +34,6 @@ from node.spec.tenant_grants import may_use_secret, owns_secret, parse_secret_ow
 
 MAX_VALUE_LENGTH = 64 * 1024
 """Maximum characters in a value. Certificates and keys have a few thousand."""
-MAX_SECRETS_PER_TENANT = 200
-"""Maximum secrets per tenant. Every node sends all others the names and hosts of its secrets."""
 MAX_HOSTS_LENGTH = 4096
 """Maximum characters in all hosts of a secret together."""
 _HOST_NAME = r"^(?=.{1,253}$)(\*\.)?([\w-]{1,63}\.)*(?![0-9]+$|0[xX][0-9a-fA-F]*$)[\w-]{1,63}$"
@@ -127,18 +125,22 @@ class SecretService(Service):
         when they join or return.
         """
         body = await _read_secret(request)
-        secrets = await self.list_secrets(caller)
-        before = next(({"hosts": secret.hosts} for secret in secrets if secret.name == name), None)
-        if caller.tenant and before is None and len(secrets) >= MAX_SECRETS_PER_TENANT:
-            raise build_refusal(
-                403, "too-many-secrets", f"a tenant may store {MAX_SECRETS_PER_TENANT} secrets: delete one first"
-            )
+        holder = next((info for info in self.host.node_info.values() if name in info.secrets), None)
+        before = holder and {"hosts": holder.bindings.get(name)}
+        if caller.tenant and before is None:
+            self._require_quota(caller.tenant)
         self._distribution.require_room(caller.tenant, name)
         record_change(request, before, {"hosts": body.hosts, "value": MASK})
         nodes = self._distribution.choose_nodes(name, body.nodes)
         return await self._distribution.publish_change(
             name, SecretValue(body.value, body.hosts), nodes, who=caller.name
         )
+
+    def _require_quota(self, tenant: str) -> None:
+        limit = self._distribution.get_max_secrets(tenant)
+        if len(self.list_owned(tenant)["secrets"]) >= limit:
+            remedy = f"delete one, or ask an admin of the mesh for `collect tenant set {tenant} max_secrets=NUMBER`"
+            raise build_refusal(403, "too-many-secrets", f"the tenant {tenant} may store {limit:,} secrets; {remedy}")
 
     @delete("/v1/secrets/{name}", role="admin", scope="tenant", problems=(404, 503), destroys=False)
     async def delete_secret(self, name: SecretName, caller: Caller) -> SecretChange:

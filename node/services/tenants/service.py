@@ -26,6 +26,7 @@ from node.services.tenants.deletion import TenantDeletions
 from node.services.tenants.usage import UsageTracker
 from node.spec.problems import SpecProblems
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, get_tenant_folder
+from node.spec.upgrade_gates import require_protocol
 from plugins.shared.concurrency import wait_for_event
 
 PATH = "/v1/tenants/{tenant}"
@@ -255,6 +256,10 @@ class TenantService(Service):
 
     async def _store_policy(self, name: str, given: dict[str, Any], who: str) -> Tenant:
         policy = _parse_policy(name, given)
+        if policy.max_secrets is not None:
+            problems = SpecProblems()
+            require_protocol(10, "/max_secrets", self.host.health.build_spec_context(), problems)
+            problems.refuse_if_invalid("the tenant")
         await self.host.settings.update({TENANTS.prefix + name: policy}, who=who)
         await self._usage.refresh_usage()
         stored = self._describe_tenant(name, policy)

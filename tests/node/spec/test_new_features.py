@@ -17,9 +17,9 @@ PROGRAMS = frozenset({f"{FUNCTION}#1"})
 @pytest.mark.parametrize("feature", NEW_FEATURES, ids=lambda feature: feature.pointer)
 def test_a_new_feature_needs_an_upgraded_mesh(feature: NewFeature) -> None:
     task = PLAIN_TASK | feature.settings
-    check_task(task, programs=PROGRAMS, secrets=[URL_SECRET])
+    check_task(task, programs=PROGRAMS, secrets=frozenset([URL_SECRET]))
     with pytest.raises(InvalidSpec) as refused:
-        check_task(task, programs=PROGRAMS, secrets=[URL_SECRET], outdated_nodes=["berlin"])
+        check_task(task, programs=PROGRAMS, secrets=frozenset([URL_SECRET]), outdated_nodes=["berlin"])
     assert [(item.pointer, item.remedy) for item in refused.value.items] == [(feature.pointer, "upgrade berlin")]
 
 

@@ -125,7 +125,17 @@ def _print_tenant(tenant: Tenant, output: Output) -> None:
         folder = None if tenant.name == "default" else get_tenant_folder(tenant.name)
         grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
         held = f"paused; `collect tenant resume {tenant.name}` ends that" if tenant.paused else tenant.held
-        print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": held}))
+        print(
+            format_pairs(
+                {
+                    **_build_tenant_row(tenant),
+                    "max_secrets": tenant.policy.max_secrets,
+                    "folder": folder,
+                    **grants,
+                    "held": held,
+                }
+            )
+        )
     else:
         print_item(tenant, _build_tenant_row, output)
     print_warnings(tenant.warnings)

@@ -6,6 +6,9 @@ A deployment applies a folder as a project. Its --yes stands in a script, and wa
 losses. So it confirms deleted and renamed tasks, but no loss of rows.
 """
 
+import asyncio
+import contextlib
+import itertools
 import re
 import shlex
 import sys
@@ -53,8 +56,12 @@ from node.commands.terminal.failures import (
     sanitize_text,
 )
 from node.commands.terminal.inputs import confirm_losses, has_terminal
-from node.commands.terminal.output import format_changes, print_items, print_warning, print_warnings
+from node.commands.terminal.output import format_changes, print_items, print_progress, print_warning, print_warnings
 from node.commands.terminal.spec_files import Specs, assign_tenant, get_tenant, is_folder, read_spec_files
+
+MIN_TASKS_FOR_LISTING = 8
+"""Fewer tasks are looked up by name, because the mesh may have very many others."""
+PARALLEL_CHECKS = 16
 
 
 class TaskPlan(msgspec.Struct, kw_only=True):
@@ -127,7 +134,9 @@ def apply_files(
         stored = call_mesh(endpoint, lambda client: list_named_tasks(client, tasks))
         assign_project(tasks, project, stored)
 
-    plans, refused = call_mesh(endpoint, partial(_plan_tasks, tasks, reload=reload))
+    plans, refused = call_mesh(
+        endpoint, partial(_plan_tasks, tasks, stored if project is not None else None, reload=reload)
+    )
     if refused:
         code = report_refusals(refused, len(refused))
         print("nothing was changed", file=sys.stderr)
@@ -155,7 +164,7 @@ def apply_files(
         _refuse_obstacles(obstacles)
         _confirm_plans(plans, yes=yes)
         send_bundles(unsent, endpoint)
-        apply = partial(_apply_tasks, tasks=tasks, deletions=deletions, confirmed=lossy, reload=reload)
+        apply = partial(_apply_tasks, tasks=tasks, plans=plans, deletions=deletions, confirmed=lossy, reload=reload)
         refused = call_mesh(endpoint, partial(apply, yes=yes, is_deployment=is_deployment))
         code = report_refusals(refused, len(plans))
 
@@ -235,25 +244,56 @@ def _list_named_tasks(specs: Specs) -> Specs:
     return [task for label, spec in specs for task in expand_sinks(label, spec)]
 
 
-async def _plan_tasks(tasks: Specs, client: AsyncClient, *, reload: bool) -> tuple[list[TaskPlan], list[CommandError]]:
-    """Return the plans of the valid tasks, and the refusals of the others. `tasks`: upstream tasks first."""
+async def _plan_tasks(
+    tasks: Specs, stored: list[Task] | None, client: AsyncClient, *, reload: bool
+) -> tuple[list[TaskPlan], list[CommandError]]:
+    """Return the plans of the valid tasks, and the refusals of the others.
+
+    `tasks`: upstream tasks first. `stored`: the named tasks of the mesh, if they have been listed.
+    """
+    if stored is None and len(tasks) >= MIN_TASKS_FOR_LISTING:
+        with contextlib.suppress(CommandError):  # the part of the mesh that has these names may still answer
+            stored = await list_named_tasks(client, tasks)
+    by_name = {(task.tenant, task.name): task for task in sorted(stored or (), key=lambda task: not task.superseded_by)}
     plans: list[TaskPlan] = []
     refused = []
-    for label, spec in tasks:
+
+    async def plan_task(label: str, spec: dict[str, Any]) -> TaskPlan | CommandError:
         try:
-            plans.append(await _plan_task(client, spec, plans, reload=reload))
+            before = await client.find_task_by_spec(spec) if stored is None else by_name.get(_identify_task(spec))
+            return await _plan_task(client, spec, before, plans, reload=reload)
         except ProblemError as error:
-            refused.append(build_refusal_error(label, error.problem))
+            return build_refusal_error(label, error.problem)
+
+    for group in _group_independent_tasks(tasks):
+        for result in await asyncio.gather(*itertools.starmap(plan_task, group)):
+            if isinstance(result, TaskPlan):
+                plans.append(result)
+            else:
+                refused.append(result)
+            print_progress("checked", len(plans) + len(refused), len(tasks))
     return plans, refused
 
 
-async def _plan_task(client: AsyncClient, spec: dict[str, Any], earlier: list[TaskPlan], *, reload: bool) -> TaskPlan:
-    """Ask the node what applying this task would do.
+def _group_independent_tasks(tasks: Specs) -> list[Specs]:
+    """Cut the tasks into groups that are checked at once. A task with `after` needs the plans of all earlier ones."""
+    groups: list[Specs] = []
+    for label, spec in tasks:
+        if not groups or len(groups[-1]) == PARALLEL_CHECKS or "after" in spec:
+            groups.append([])
+        groups[-1].append((label, spec))
+    return groups
+
+
+async def _plan_task(
+    client: AsyncClient, spec: dict[str, Any], stored: Task | None, earlier: list[TaskPlan], *, reload: bool
+) -> TaskPlan:
+    """Ask the node what applying this task would do to the `stored` one.
 
     The node compares `after` with the stored tasks, so it does not know what the `earlier` plans change.
     """
     tenant, name = _identify_task(spec)
-    if (stored := await client.find_task_by_spec(spec)) is None:
+    if stored is None:
         (new,) = await client.plan_task(spec)
         # An upstream task that an earlier plan creates is not missing.
         resolved = {new.missing_tasks.get(task.name.partition(".")[0]) for task in earlier}
@@ -333,6 +373,7 @@ async def _apply_tasks(
     client: AsyncClient,
     *,
     tasks: Specs,
+    plans: list[TaskPlan],
     deletions: list[Deletion],
     confirmed: set[tuple[str, str]],
     reload: bool,
@@ -342,6 +383,8 @@ async def _apply_tasks(
     """Apply the tasks, and prune only if the mesh has accepted all of them. Returns the refusals.
 
     `confirmed`: the tenants and names of the tasks whose losses the user has accepted.
+
+    The tasks are sent one after the other, because the node checks the sink of each against those of the earlier ones.
     """
     waiting = {
         _identify_task(deletion.rename.spec): deletion.rename.build_waiting_spec()
@@ -349,8 +392,21 @@ async def _apply_tasks(
         if deletion.rename
     }
 
+    plan_of = {(plan.tenant, plan.name): plan for plan in plans if plan.action != "delete"}
+
+    async def send_task(spec: dict[str, Any], *, yes: bool) -> tuple[Task | None, Task]:
+        if plan_of[_identify_task(spec)].action == "create":
+            return None, await client.submit_task(spec, yes=yes)
+        return await client.apply_task(spec, reload=reload, yes=yes)
+
     async def apply_task(spec: dict[str, Any]) -> None:
-        send = partial(client.apply_task, waiting.get(_identify_task(spec), spec), reload=reload)
+        plan = plan_of[_identify_task(spec)]
+        if plan.action == "none" and not ("sites" in spec or _identify_task(spec) in waiting):
+            print(sanitize_text(f"{plan.name}: unchanged"))
+            print_warnings(f"{plan.name}: {warning}" for warning in plan.warnings)
+            return
+
+        send = partial(send_task, waiting.get(_identify_task(spec), spec))
         is_confirmed = _identify_task(spec) in confirmed
         if is_confirmed or is_deployment:  # the node refuses a deployment a loss that has arisen since the plan
             before, after = await send(yes=is_confirmed)

@@ -4,7 +4,7 @@ import sys
 from typing import Any
 
 from collect_node import AsyncClient
-from collect_node._plugin.faults import name_host
+from collect_node._plugin.faults import name_host, put_reason_first
 from collect_node.schema.targets import TargetItem, TargetPage, TargetState, format_cursors, format_states, rank_target
 from collect_node.schema.tasks import TargetSummary
 from node.commands.cli.session import Endpoint, Output, call_mesh
@@ -61,5 +61,5 @@ def _build_short_row(target: TargetItem) -> dict[str, Any]:
         "last success": target.last_success or "never",
         "cursor": format_cursors(target) or None,
         "rows of last run": target.rows,
-        "error": target.error and name_host(target.error, target.fault),
+        "error": target.error and put_reason_first(name_host(target.error, target.fault)),
     }

@@ -9,7 +9,7 @@ import { renderBound, renderCardTitle, renderSentence, taskAddress } from './tas
 import { changeQuery, renderChip, renderPaging, renderSearch } from './tasks.js';
 
 const PAGE_SIZE = 50;
-const TONES = { failed: 'failed', missing: 'warning', pending: 'pending', succeeded: 'succeeded' };
+const TONES = { failed: 'failed', gone: 'cancelled', missing: 'warning', pending: 'pending', succeeded: 'succeeded' };
 const COLUMNS = [
   ['Target'], ['State'], ['Last success'], ['Cursor', 'wide'], ['Rows of last run', 'number'], [''],
 ];
@@ -44,8 +44,10 @@ const renderControls = (task, { id, state: word }) => {
     say(`${id} was erased, with ${count(records, 'row')}.`);
   };
   const small = { kind: 'small', role: 'operator' };
-  if (word === 'missing') return button('Erase', erase, { kind: 'small danger', role: 'admin' });
+  const eraser = button('Erase', erase, { kind: 'small danger', role: 'admin' });
+  if (word === 'missing') return eraser;
   return h('div.actions', null,
+    word === 'gone' && eraser,
     !isStreaming(task) && button('Run', run, small),
     button('Compare', compare, small),
     button('Reload', reload, small));

@@ -39,7 +39,7 @@ from state.commands import (
     RetryRun,
     StartRun,
 )
-from state.facts import Totals
+from state.facts import TargetTotals, Totals
 
 
 def start_run(
@@ -182,10 +182,13 @@ def _find_run_to_retry(reader: TaskReader) -> str:
     for run in reversed(runs):
         fact = merge.find_run_fact(reader.facts, run.id)
         totals = fact.totals if fact else Totals()
-        has_used_old_list = bool(totals.targets and totals.targets.list_error)
-        is_unfinished = run.state in ("failed", "cancelled") or bool(run.error) or has_used_old_list
+        targets = totals.targets or TargetTotals()
+        has_tolerated_failures = bool(targets.failed) and run.id not in target_runs
+        is_unfinished = run.state in ("failed", "cancelled") or bool(
+            run.error or targets.list_error or has_tolerated_failures
+        )
         # A replay, or a run of some targets, does not make up for the failures of the run before it.
-        is_limited = run.id in reader.live_task.replay_runs or (run.id in target_runs and totals.lacks_targets)
+        is_limited = run.id in reader.live_task.replay_runs or (run.id in target_runs and targets.lacking > 0)
         if not is_limited:
             return run.id if is_unfinished else ""
         if is_unfinished and run is runs[-1]:

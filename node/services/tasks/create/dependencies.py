@@ -13,7 +13,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.base.calls import Call, handles
 from node.base.clock import read_boottime
 from node.base.problems import Refused, build_validation_error
-from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, iter_current_runs
+from node.core.scheduling.dependencies import BEHIND_FAILURE, BLOCKED, UpstreamState, UpstreamTask, iter_current_runs
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.service import ServiceHost
 from node.services.tasks.storage.replicas import Replicas
@@ -21,6 +21,7 @@ from node.services.tasks.storage.store import TaskStore
 from node.services.tasks.storage.watches import TaskWatches
 from node.spec.check import CheckedSpec
 from node.spec.dependencies import describe_cycle
+from node.spec.targets import exceeds_max_failed
 from plugins.shared.concurrency import wait_for_event
 from sharding.ids import TaskId, parse_task_id
 
@@ -195,7 +196,7 @@ class UpstreamReader:
         last_run = reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
         if state == "scheduled" and not reader.live_task.scheduled and reader.live_task.explain_blocking_upstream():
-            status = BLOCKED
+            status = BLOCKED if reader.live_task.explain_blocking_upstream(with_failures=False) else BEHIND_FAILURE
         name = reader.submission.name or ""
         after = reader.effective.spec.after
 
@@ -211,8 +212,10 @@ class UpstreamReader:
                 if outcome and outcome.group.state == "succeeded":
                     return UpstreamTask(name, after, status, run, outcome.at_ms)
             # A run for some targets can succeed while others have failed or have never run. That is not a success here.
-            elif fact.state == "succeeded" and not fact.totals.lacks_targets:
+            elif fact.state == "succeeded" and not exceeds_max_failed(reader.effective.spec, fact.totals.targets):
                 return UpstreamTask(name, after, status, run, fact.finished_ms)
+            elif fact.state == "succeeded" and status in ("scheduled", "succeeded"):
+                status = "last run partial"
         return UpstreamTask(name, after, status)
 
 

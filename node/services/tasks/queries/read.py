@@ -190,6 +190,11 @@ class TaskReads:
         task = await self.replicas.read_about(ref, lambda task_id: ReadTask(task_id, run))
         spec = msgspec.convert(task.spec, TaskSpec)
         task.warnings += [*self.homes.roots.list_warnings(spec), *await self.homes.fetch_warnings(task, spec)]
+        is_waiting = task.state == "pending" or (
+            task.state == "running" and task.run and task.run.shards.get("pending")
+        )
+        if is_waiting and not task.reason_code and (delays := self.host.quotas.explain_delays(task.tenant)):
+            task.reason, task.reason_code = delays[0], "waiting"
         add_endpoints(task)
         await add_site_summaries([task], self.host.rpc.call_local)
         return task

@@ -61,9 +61,8 @@ async def test_a_used_up_quota_holds_all_work(
 async def test_a_tenant_cannot_fill_the_mesh_with_tokens_and_secrets(
     node: RunningNode, owner: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.secrets.service.MAX_SECRETS_PER_TENANT", 1)
     monkeypatch.setattr("node.services.access.tokens.MAX_TOKENS_PER_TENANT", 1)
-    async with AsyncClient([node.url], await create_tenant(owner, "greedy")) as client:
+    async with AsyncClient([node.url], await create_tenant(owner, "greedy", max_secrets=1)) as client:
         for value in ("first value", "second value"):
             await client.store_secret("greedy.A", value)
         with pytest.raises(ProblemError, match="may store 1 secrets"):

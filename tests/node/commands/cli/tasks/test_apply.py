@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collect_node import Client
+from collect_node import AsyncClient, Client
 from collect_node.client.errors import InvalidInput
 from collect_node.client.task_files import parse_task_file
 from collect_node.client.variables import escape_variables, fill_variables
@@ -159,3 +159,24 @@ def test_a_plan_fails_if_it_would_destroy_rows(task_folder: Path, capsys: Captur
     assert "git-rows would start over" in run_cli(capsys, "task", "apply", "tasks", "--plan", code=1)[0]
     run_cli(capsys, "task", "apply", "tasks", code=2)
     run_cli(capsys, "show", "git-other", code=1)
+
+
+@pytest.mark.costly
+def test_only_the_changed_task_of_many_is_sent(
+    mesh: RunningNode, task_folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_tasks("tasks", **{f"many{number}": YEARLY for number in range(20)})
+    assert run_cli(capsys, "task", "apply", "tasks")[0].count(": submitted\n") == 20
+    write_tasks("tasks", many7=YEARLY | {"description": "new"})
+
+    sent = []
+    apply_task = AsyncClient.apply_task
+
+    async def record_task(client: AsyncClient, spec: dict[str, Any], **options: Any) -> Any:
+        sent.append(spec["name"])
+        return await apply_task(client, spec, **options)
+
+    monkeypatch.setattr(AsyncClient, "apply_task", record_task)
+    assert run_cli(capsys, "task", "apply", "tasks")[0].count(": unchanged\n") == 19
+    assert sent == ["git-many7"]
+    assert show_task(capsys, "git-many7")["spec"]["description"] == "new"
