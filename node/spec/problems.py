@@ -137,6 +137,7 @@ class SpecProblems:
 
 def diff_specs(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[Any, Any]]:
     """Compare two specs. Returns JSON pointer -> (value before, value after). A missing field counts as None."""
+    is_added = before is None
     if isinstance(before or after, dict) and isinstance(after or {}, dict):
         before = before or {}
         after = after or {}
@@ -145,6 +146,8 @@ def diff_specs(before: Any, after: Any, pointer: str = "") -> dict[str, tuple[An
         pairs = [(str(index), *pair) for index, pair in enumerate(itertools.zip_longest(before, after))]
     else:
         return {} if before == after else {pointer: (before, after)}
+    if not pairs and is_added:  # an empty table can have a meaning, as in `[streams.orders]`
+        return {pointer: (None, after)}
     changes: dict[str, tuple[Any, Any]] = {}
     for name, old, new in pairs:
         changes |= diff_specs(old, new, f"{pointer}/{name}")

@@ -366,6 +366,8 @@ class EndpointReader:
             if self.choices.paging.is_past_end(state, refused=response.status not in MISSING_PAGE_STATUSES):
                 return self._describe_response(response, state, None)
             if not self._explain_expected_page(response, state):
+                if self._client.context.internal.has_changed:  # with the rule, an outage would delete rows for good
+                    raise
                 rule = f'response_actions = [{{status = {response.status}, action = "ignore"}}]'
                 raise Permanent(
                     f"{error}; if this means that there are no rows, set {rule}", code=error.code, fault=error.fault

@@ -112,6 +112,9 @@ class CopySummary:
         result.failed_targets = {target.id: format_message(target.error or "") for target in failed[:MAX_FAILURES]}
         result.failed_targets_file = str(path)
         self._failed_targets = len(failed)
+        if job.task.spec.skips_targets:
+            result.notes.append("To read the failed targets again, repeat the command. It skips the unchanged ones.")
+            return
 
         option = f"--targets {shlex.quote(str(path))}"
         if job.task.spec.has_one_result and not (job.adds_records or job.spool):

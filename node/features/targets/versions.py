@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from collect_node.grouping import group_pairs
+from collect_node.plugin import Verifiable, WritesFiles
 from node.core.protocol.jobs import ACCEPT_NEW_HINT
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
@@ -21,6 +22,7 @@ from node.features.targets.scope import enter_scope
 from node.spec.connections import strip_connection_url
 from node.spec.effective import drop_operational_options
 from node.spec.streams import merge_stream_rules
+from plugins.catalog.capabilities import require_capability
 from state.facts import StreamPlan
 
 GONE_CODES = ("http-404", "http-410")
@@ -98,4 +100,11 @@ async def _find_lost_targets(plugins: JobPlugins, stored: Sequence[StoredTarget]
 
 async def _has_rows(plugins: JobPlugins, stored: StoredTarget, table: str) -> bool:
     stream = StreamPlan(table, stored.status.tables[table], mode=plugins.info.spec.mode) if table else None
-    return (await enter_scope(plugins, stored.listed.target.id, stream=stream).read_sink_content(0)).has_records
+    scoped = enter_scope(plugins, stored.listed.target.id, stream=stream)
+    task = scoped.info.job.key.task
+    async with scoped.open_sink(0) as opened:
+        sink = require_capability(opened, Verifiable)
+        # A folder describes its content by its log, which outlives deleted files.
+        if scoped.info.get_sink_traits(0).has(WritesFiles) and await sink.verify_published(task, accept=False):
+            return False
+        return (await sink.read_content(task)).has_records

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import secrets
-import shutil
 import sqlite3
 
 import pymongo
@@ -98,7 +97,7 @@ def use_sink(tracker, request, kind):
             lambda: [
                 json.loads(line) for file in folder.glob("*/[!_.]*.jsonl") for line in file.read_text().splitlines()
             ],
-            lambda: [shutil.rmtree(file.parent) for file in list(folder.glob("*/[!_.]*.jsonl"))],
+            lambda: [file.unlink() for file in list(folder.glob("*/[!_.]*.jsonl"))],
         )
     elif kind == "mongodb":
         url = str(URL(request.getfixturevalue(kind)).with_path("/tracker", keep_query=True))
@@ -165,6 +164,7 @@ async def test_an_item_is_gone_after_two_runs_unless_all_are_refused(tracker):
     tracker.statuses = dict.fromkeys(tracker.versions, 404)
     for _ in range(3):
         assert await tracker.run() == ("partial", [4])
+    assert "ignore" not in (await tracker.client.get_task(tracker.name)).run.error
 
     tracker.statuses = {4: 410}
     assert await tracker.run() == ("succeeded", [4])

@@ -13,7 +13,9 @@ def test_a_file_of_secrets_is_read_as_it_is_typed(tmp_path):
     assert read_secret_file(str(file)) == {"A": "x=y#z$HOME", "sales.B": ' a\\n#"', "C": "it's"}
 
 
-@pytest.mark.parametrize("line", ["hunter2", "B=", "B=hunter2 # old", 'B="hunter2\\n"', "B='hunter2", "A=hunter2"])
+@pytest.mark.parametrize(
+    "line", ["hunter2", "hunter2==", "B=", "B=hunter2 # old", 'B="hunter2\\n"', "B='hunter2", "A=hunter2"]
+)
 def test_an_unclear_line_is_named_but_not_repeated(tmp_path, line):
     file = tmp_path / "tokens.env"
     file.write_text(f"A=1\n{line}\n")

@@ -13,6 +13,7 @@ from collect_node import AsyncClient, Client
 from collect_node.client.errors import InvalidInput
 from collect_node.client.task_files import parse_task_file
 from collect_node.client.variables import escape_variables, fill_variables
+from node.spec.problems import diff_specs
 from node.spec.toml import format_task_file
 from tests.node.running import RunningNode
 from tests.support.command_line import YEARLY, Capture, make_spec, run_cli, show_task
@@ -180,3 +181,9 @@ def test_only_the_changed_task_of_many_is_sent(
     assert run_cli(capsys, "task", "apply", "tasks")[0].count(": unchanged\n") == 19
     assert sent == ["git-many7"]
     assert show_task(capsys, "git-many7")["spec"]["description"] == "new"
+
+
+def test_a_new_empty_table_is_a_change() -> None:
+    before = {"streams": {"orders": {}}}
+    assert diff_specs(before, before) == {}
+    assert diff_specs(before, {"streams": {"orders": {}, "items": {}}}) == {"/streams/items": (None, {})}
