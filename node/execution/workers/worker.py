@@ -80,12 +80,14 @@ class NodeConnection(asyncio.Protocol):
         self._jobs: RunningJobs
         self._counters = PluginCounters()
         self._calls = WorkerCalls(self._send)
+        self._has_left_programs = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._write = self._transport.write
 
     def data_received(self, data: bytes) -> None:
+        self._check_cut_calls()  # the programs of the next job must not count as left over
         for message in self._frames.feed(data):
             match message:
                 case WorkerSetup():
@@ -150,14 +152,14 @@ class NodeConnection(asyncio.Protocol):
         self._group = self._group or OwnGroup()
 
     def _has_leftovers(self) -> bool:
-        if function_threads.abandoned_calls:
-            return True
-        if function_threads.has_cut_call.is_set():
+        self._check_cut_calls()
+        return bool(function_threads.abandoned_calls) or self._has_left_programs
+
+    def _check_cut_calls(self) -> None:
+        """Look for the programs of the calls that have failed or were stopped since the last check."""
+        if function_threads.has_cut_call.is_set() or self._has_left_programs:
             function_threads.has_cut_call.clear()
-            if self._group is not None and self._group.has_programs():
-                function_threads.has_cut_call.set()
-                return True
-        return False
+            self._has_left_programs = self._group is not None and self._group.has_programs()
 
     def _watch_plugins(self, keys: Iterable[str]) -> None:
         """Prepare for outside plugins, which may block the event loop, and may log from a thread."""

@@ -342,6 +342,8 @@ class TargetShard:
         else:
             status = replace(status, success_ms=self._job.load_ms, error="", fault=None)
         status = self._stamp_status(name, status)
+        if any(notice.effect == "gap" for notice in notices.values()):  # it lacks rows, so it stays due
+            status = replace(status, stamp=0)
         if run.totals.dead and status.stamp:
             status = replace(status, has_had_letters=True)
 
