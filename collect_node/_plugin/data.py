@@ -5,7 +5,7 @@ import datetime as dt
 import enum
 import itertools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, overload
 from urllib.parse import unquote
 
@@ -13,7 +13,7 @@ import msgspec
 
 from collect_node._data import ordering
 from collect_node._data.exact_json import to_text
-from collect_node._data.types import Schema
+from collect_node._data.types import Schema, Type
 from collect_node._plugin.changes import CHANGE, ChangeContext, ChangeStep
 
 if TYPE_CHECKING:
@@ -393,6 +393,23 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. It is never set, and only keeps its place in stored plans."""
 
 
+class ColumnUse(msgspec.Struct, frozen=True, kw_only=True):
+    """Internal. What a task does with a column of its source.
+
+    Attributes:
+        stored: Its type in a sink, or None if no sink has it yet.
+        keeps_earlier_rows: The task has published a run there, and does not start over.
+        is_transformed: A transform looks at its values.
+        has_typed_sink: Some sink stores types.
+
+    """
+
+    stored: Type | None = None
+    keeps_earlier_rows: bool = False
+    is_transformed: bool = False
+    has_typed_sink: bool = True
+
+
 class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     """What a run asks of its source. Both `Source.plan` and `Source.collect` get it.
 
@@ -435,6 +452,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     stream: str = ""
     needs_schema: bool = True
     """Internal. False if no sink stores types, so that the plan need not infer any."""
+    describe_uses: Callable[[Collection[str]], Coroutine[Any, Any, Mapping[str, ColumnUse]]] | None = None
+    """Internal. Asks the sinks and the transforms about these columns."""
     replaces_rows: bool = False
     """Internal. Whether a sink loses the earlier rows that this run does not deliver again."""
     last_result_at: float = 0.0

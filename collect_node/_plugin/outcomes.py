@@ -66,7 +66,8 @@ REPEATED_ITEMS = _define_doubt("repeated-items", "the last crawl is no longer kn
 REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task has already appended")
 EMPTY_FILE = _define_doubt("empty-file", "one of several files is empty, but had rows in the earlier result")
 PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copied part has changed")
-UNCLEAR_LAYOUT = _define_doubt("unclear-layout", "a file seems to have a title above its header, or several tables")
+UNCLEAR_LAYOUT = _define_doubt("unclear-layout", "the table in a file seems to begin or to end in another row")
+MISREAD_NUMBERS = _define_doubt("misread-numbers", "earlier runs have read separators of thousands as decimal points")
 UNCOMPUTED_FORMULAS = _define_doubt("uncomputed-formulas", "a workbook has formulas without a stored result")
 NEWER_METADATA = _define_doubt("newer-metadata", "an Iceberg table has a newer version than its hint file names")
 

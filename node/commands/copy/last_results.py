@@ -76,7 +76,7 @@ def _locate_record(call: CopyCall) -> Path:
     return files.locate_state_folder() / "files" / files.hash_value([job.qualify_origin(job.origin), sinks])
 
 
-def _read_record(call: CopyCall) -> dict[str, int] | None:
+def _read_record(call: CopyCall) -> dict[str, object] | None:
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode(_locate_record(call).read_bytes(), type=dict[str, int])
+        return msgspec.json.decode(_locate_record(call).read_bytes(), type=dict[str, object])
     return None

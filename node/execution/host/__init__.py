@@ -12,6 +12,7 @@
     credentials        the connections and secrets that a job has read
     rotation           lets one job at a time spend a single-use token, and keeps its successor
     notices            the warnings, alerts and log lines of a job
+    column_uses        tells a source what the sinks and the transforms do with some of its columns
     fallbacks          reports a bug that only makes a job take a slower path
     plugins            creates and initializes the plugins that a task names
     outside_errors     attributes an exception or a hang to the outside plugin that has caused it

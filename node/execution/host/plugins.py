@@ -50,6 +50,7 @@ from node.core.protocol.jobs import (
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
+from node.execution.host.column_uses import describe_column_uses
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
@@ -663,6 +664,7 @@ class JobPlugins:
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.info.stream_name,
             needs_schema=needs_schema,
+            describe_uses=functools.partial(describe_column_uses, self),
             generation=job.generation,
             needs_order=bool(self.info.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),

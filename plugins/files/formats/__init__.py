@@ -5,6 +5,7 @@ csv             the source and the sink for CSV
 csv_dialect     the options of the source, and the detection of the delimiter and the header
 csv_layout      suggests options for a CSV file with a title, a footer, or rows that do not fit
 csv_reader      parses the records of a CSV file
+csv_types       decides which inferred layouts of numbers and dates a run applies
 csv_columns     parses blocks of CSV with Arrow
 excel           the source for workbooks, which excel_process parses in a process of its own
 json_types      the types of JSON and JSON Lines files

@@ -11,12 +11,13 @@ files of a run the columns of all its parts. Null is written as the text of the 
 objects are written as JSON. A decimal has the scale of its column, and no exponent.
 """
 
+import asyncio
 import contextlib
 import csv
 import io
 import itertools
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import IO, Annotated, Any, Literal, cast
 
@@ -25,29 +26,37 @@ import msgspec
 from collect_node._data import types
 from collect_node._data.exact_json import FLOAT_DIGITS, to_text
 from collect_node._data.values import convert_value
+from collect_node._plugin.bookmarks import LAST_RESULT_KEY
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node._plugin.data import ColumnUse
 from collect_node._plugin.evolution import MAX_FIELDS
 from collect_node._plugin.options import InvalidOption, about
 from collect_node.plugin import (
     Batch,
     Checkpoint,
+    CollectContext,
+    CollectRequest,
     Columns,
     Erasure,
     Field,
     Permanent,
+    PluginContext,
     Record,
     RecordError,
     Schema,
+    ShardPlan,
     SinkContext,
     Type,
 )
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import MAX_FIELD_CHARS, CsvReader
+from plugins.files.formats.csv_types import LayoutPlan, list_planned_layouts
 from plugins.files.reading.casts import build_declared_cast, declare_fields
 from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
+from plugins.files.reading.local_layouts import infer_layouts, may_have_layout
 from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import FileSource
+from plugins.files.reading.source import FileSource, FilterFactory
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.store import NewFile
 from plugins.files.writing.commits import hash_columns
@@ -57,6 +66,8 @@ from plugins.shared.records.formats import STANDARD, compile_layout
 
 MIN_SCAN_BYTES = 1 << 23
 """From this size on, it pays to import pyarrow to find the ends of records."""
+LAYOUTS_KEY = "layouts"
+"""The entry of the source state with the layout of each column that is not written in the standard form."""
 
 
 class CsvSource(FileSource[CsvOptions]):
@@ -74,6 +85,97 @@ class CsvSource(FileSource[CsvOptions]):
 
     def _samples_types(self) -> bool:
         return self.options.infer or bool(self.options.types)
+
+    async def initialize(self, context: PluginContext) -> None:
+        await super().initialize(context)
+        self._loop = asyncio.get_running_loop()
+        self._known: Collection[str] = ()
+        """Names of columns that say whether the spaces after the delimiters belong to the names."""
+
+    def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
+        self._known = context.request.schema.index_fields()
+        return super().collect(context)
+
+    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None = None) -> CsvReader:
+        return CsvReader(segment, self.options, make_filter, known_columns=self._known)
+
+    def _get_formats(self, planned: Schema) -> Mapping[str, str]:
+        return list_planned_layouts(planned) | self.options.formats
+
+    def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
+        return self._plan_layouts(segments, {}, None).schema
+
+    def _plan_run(self, request: CollectRequest) -> list[ShardPlan]:
+        """Also save the layouts. A full run passes on nothing but its last result."""
+        state = request.source_state
+        self._layouts = state.get(LAYOUTS_KEY) or state.get(LAST_RESULT_KEY, {}).get(LAYOUTS_KEY, {})
+        shards = super()._plan_run(request)
+        if self._layouts and request.mode == "full":
+            last_result = self.source_state.get(LAST_RESULT_KEY, {})
+            self.source_state = {LAST_RESULT_KEY: last_result | {LAYOUTS_KEY: self._layouts}}
+        elif self._layouts:
+            self.source_state = {**self.source_state, LAYOUTS_KEY: self._layouts}
+        return shards
+
+    def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
+        if segments and (request.needs_schema or request.source_state or request.last_result_at):
+            self._known = self._find_copied_names(request, segments[0])
+        if not (request.needs_schema and self._samples_types()):
+            self.schema = Schema(tuple(Field(name, types.TEXT, inferred=True) for name in self._known))
+            return
+
+        plan = self._plan_layouts(segments, self._layouts, request)
+        if plan.misread and not request.replaces_rows:
+            self.context.report(plan.describe_misread_columns())
+        for note in plan.list_notes():
+            self.context.report(note)
+        self.schema, self._layouts = plan.schema, plan.remembered
+
+    def _find_copied_names(self, request: CollectRequest, segment: Segment) -> list[str]:
+        """If spaces follow the delimiters of the header, return its names as the sinks have them."""
+        names: Sequence[str] = ()
+        with (
+            contextlib.suppress(Permanent),
+            contextlib.closing(CsvReader(Segment(segment.input_file), self.options)) as reader,
+        ):
+            names = reader.list_spaced_names()
+        uses = self._ask_for_uses(request, [*names, *(name[1:] for name in names)])
+        return [name for name, use in uses.items() if use.stored is not None]
+
+    def _ask_for_uses(self, request: CollectRequest | None, names: Collection[str]) -> Mapping[str, ColumnUse]:
+        """Call it from a thread."""
+        if not (request and request.describe_uses and names):
+            return {}
+        return asyncio.run_coroutine_threadsafe(request.describe_uses(names), self._loop).result()
+
+    def _plan_layouts(
+        self, segments: Sequence[Segment], remembered: Mapping[str, str], request: CollectRequest | None
+    ) -> LayoutPlan:
+        """Infer the types and the layouts. It runs in a thread."""
+        schema, columns = self._sample_columns(segments)
+        plan = LayoutPlan(schema, remembered)
+        options = self.options
+        if not (options.infer and columns):
+            return plan
+
+        inferred = {field.name: field.type for field in schema.fields if field.inferred and field.name in columns}
+        declared = self._list_declared_layouts(segments)
+        texts = (columns[name] for name, kind in inferred.items() if kind == types.TEXT)
+        if not (remembered or declared or any(map(may_have_layout, texts))):
+            return plan
+
+        nulls = {None, *options.null_texts}
+        samples = {name: set(columns[name]) - nulls for name in inferred}
+        found = infer_layouts(samples, remembered={**remembered, **options.formats}, declared=declared)
+        plan.apply_layouts(found, self._ask_for_uses(request, found.columns.keys() - remembered.keys()))
+        return plan
+
+    def _list_declared_layouts(self, segments: Sequence[Segment]) -> set[str]:
+        """Return the layouts that the columns with a type have in the first file, unless they are standard."""
+        if self.options.types and segments:
+            with contextlib.suppress(Permanent), contextlib.closing(self._open_reader(segments[0])) as reader:
+                return {layout.name for layout in reader.layouts.values()} - {STANDARD.name}
+        return set()
 
     def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:
         options = self.options
@@ -101,7 +203,7 @@ class CsvSource(FileSource[CsvOptions]):
 
     def _find_split_points(self, segment: Segment, wanted: int) -> list[int]:
         input_file = segment.input_file
-        with contextlib.closing(CsvReader(segment, self.options)) as reader:
+        with contextlib.closing(self._open_reader(segment)) as reader:
             if not input_file.is_plain:
                 while reader.skip_rows(10_000):
                     pass
@@ -121,7 +223,7 @@ class CsvSource(FileSource[CsvOptions]):
     def _find_data_end(self, input_file: InputFile) -> int:
         if not self.options.skip_footer:
             return input_file.size
-        with contextlib.closing(CsvReader(Segment(input_file), self.options)) as reader:
+        with contextlib.closing(self._open_reader(Segment(input_file))) as reader:
             return reader.data_end
 
 

@@ -104,6 +104,16 @@ def has_row(table: pa.Table, row: Sequence[str]) -> bool:
     return True
 
 
+def has_blank_row(table: pa.Table) -> bool:
+    """Check whether a table of texts may contain a row that has only spaces."""
+    for index in range(table.num_columns):
+        # Only an empty text, or one that begins with whitespace, sorts before the first visible character.
+        if not pc.any(matches := pc.less(table.column(index), pa.scalar("!", pa.string()))).as_py():
+            return False
+        table = table.filter(matches)
+    return any(not "".join(row.values()).strip(" \t") for row in table.to_pylist())
+
+
 def convert_texts(table: pa.Table, nulls: Collection[str], casts: Sequence[tuple[int, Cast, Type]]) -> pa.Table | None:
     """Apply the options `null` and `types`. Returns None if a value does not fit."""
     columns = [replace_with_nulls(column, nulls) for column in table.columns] if nulls else table.columns

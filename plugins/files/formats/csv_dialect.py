@@ -1,8 +1,12 @@
 """The dialect of a CSV file: the options, and what can be detected from its first lines."""
 
+import contextlib
+import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Annotated, Literal
+
+from msgspec import Meta
 
 from collect_node._data import ordering
 from collect_node._plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
@@ -11,7 +15,7 @@ from plugins.files.reading.casts import get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
 from plugins.files.stores.charset import check_encoding_name
-from plugins.shared.text.delimiters import Quoting, detect_delimiter, find_common_width, trim_after_quotes
+from plugins.shared.text.delimiters import Quoting, detect_delimiter, find_common_width, parse_csv, trim_after_quotes
 
 DELIMITER_SENTINEL = "\ud800"
 NULL_SENTINEL = "\ud801"
@@ -37,7 +41,7 @@ class CsvOptions(FileOptions, kw_only=True):
     header: Annotated[
         bool | Literal["skip"] | None,
         about(
-            "Whether the first row names the columns. By default it does, with a warning if it looks like data. "
+            "Whether the first row names the columns. By default it does, and the run stops if it looks like data. "
             "`skip`: ignore it and use `columns`.",
             "skip",
         ),
@@ -71,8 +75,14 @@ class CsvOptions(FileOptions, kw_only=True):
     null_padding: Annotated[bool, about("Fields that are missing at the end of a row are null.", True)] = False
     comment: Annotated[str, about("Lines that begin with this text are skipped.", "#")] = ""
     skip_lines: Annotated[int, about("Lines above the header, such as a title.", 3, ge=0)] = 0
-    skip_below_header: Annotated[int, about("Lines below the header, such as units.", 1, ge=0, le=100)] = 0
-    skip_footer: Annotated[int, about("Lines at the end of the file, such as a sum.", 1, ge=0, le=1000)] = 0
+    skip_below_header: Annotated[
+        Annotated[int, Meta(ge=0, le=100)] | None,
+        about("Lines below the header, such as units. `0`: the first row is data, whatever it looks like.", 1),
+    ] = None
+    skip_footer: Annotated[
+        Annotated[int, Meta(ge=0, le=1000)] | None,
+        about("Lines at the end of the file, such as remarks. By default only a row of totals; `0` keeps that.", 1),
+    ] = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -120,10 +130,11 @@ class CsvDialect:
     """How one CSV file is written.
 
     `file_delimiter`: as in the file. `delimiter`: the one for Python's CSV reader. `skip`: lines above the header.
-    `nulls`: the texts that mean null, as they come from the reader.
+    `nulls`: the texts that mean null, as they come from the reader. `is_spaced`: a space follows each delimiter.
     """
 
-    def __init__(self, options: CsvOptions, file_delimiter: str, skip: int) -> None:
+    def __init__(self, options: CsvOptions, file_delimiter: str, skip: int, *, is_spaced: bool = False) -> None:
+        self.is_spaced = is_spaced
         self.file_delimiter = file_delimiter
         self.skip = skip
         self.delimiter = file_delimiter if len(file_delimiter) == 1 else DELIMITER_SENTINEL
@@ -144,7 +155,7 @@ class CsvDialect:
             texts = "|".join(re.escape(text) for text in sorted(marked, key=len, reverse=True))
             # Match a null text only as a whole field without quotes. A blank line is not an empty field.
             self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={separator}))(?:{texts})(?={separator}|\r?$)", re.MULTILINE)
-        self.is_plain = self._unquoted is None and self.delimiter == file_delimiter
+        self.is_plain = self._unquoted is None and self.delimiter == file_delimiter and not is_spaced
         self._options = options
         self.prepares_text = options.trim or not self.is_plain
 
@@ -152,9 +163,15 @@ class CsvDialect:
         """Prepare a text for Python's CSV reader."""
         if self.delimiter != self.file_delimiter:
             text = text.replace(self.file_delimiter, DELIMITER_SENTINEL)
+        if self.is_spaced:  # the reader skips all spaces before a value, unless a sentinel ends them
+            text = re.sub(rf"(?m)(?:^|(?<={re.escape(self.delimiter)} ))(?= )", NULL_SENTINEL, text)
         if self._options.trim:
             text = trim_after_quotes(text, self.delimiter, self._options.quoting)
         return text if self._unquoted is None else self._unquoted.sub(lambda match: NULL_SENTINEL + match[0], text)
+
+    def parse_lines(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        """Parse lines that are prepared."""
+        return parse_csv(lines, self.delimiter, self._options.quoting, trim=self._options.trim or self.is_spaced)
 
     def restore_row(self, row: list[str]) -> list[str]:
         """Remove the sentinels from a parsed row, except those of nulls."""
@@ -170,8 +187,8 @@ class CsvDialect:
         return [self._null_spellings.get(value, value) for value in values] if self._null_spellings else values
 
 
-def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
-    """Detect the dialect of a file that begins with these lines."""
+def sniff_dialect(lines: Sequence[str], options: CsvOptions, known_columns: Collection[str] = ()) -> CsvDialect:
+    """Detect the dialect of a file that begins with these lines. `known_columns`: those of earlier runs."""
     skip = options.skip_lines
     delimiter = options.delimiter
     lines = lines[skip : skip + _SNIFF_ROWS]
@@ -179,10 +196,36 @@ def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
     if sep_line:
         return CsvDialect(options, delimiter or sep_line[1], skip + 1)
 
-    if not delimiter:
-        lines = [line for line in lines if not (options.comment and line.startswith(options.comment))]
-        delimiter = detect_delimiter(lines, options.quoting)
-    return CsvDialect(options, delimiter, skip)
+    lines = [line for line in lines if not (options.comment and line.startswith(options.comment))]
+    dialect = CsvDialect(options, delimiter or detect_delimiter(lines, options.quoting), skip)
+    may_be_spaced = dialect.is_plain and not options.trim and options.header is not False and dialect.delimiter != " "
+    if may_be_spaced and _is_spaced(lines, dialect.delimiter, options, known_columns):
+        return CsvDialect(options, dialect.delimiter, skip, is_spaced=True)
+    return dialect
+
+
+def _is_spaced(lines: Sequence[str], delimiter: str, options: CsvOptions, known_columns: Collection[str]) -> bool:
+    """Check whether a space follows every delimiter, including those of the header.
+
+    A copy that has begun with or without such spaces in its names goes on in the same way.
+    """
+    header = next((line for line in lines if delimiter in line and line.strip(f"{delimiter} \r\n")), "")
+    if f"{delimiter} " not in header:
+        return False
+
+    # Without the quoted texts, each remaining delimiter separates two fields.
+    quote = re.escape(options.quotechar)
+    unquote = re.compile(f"{quote}[^{quote}]*{quote}" if quote else "(?!)").sub
+    tight = re.compile(rf"(?m)^(?=.*[^\s{re.escape(delimiter)}]).*{re.escape(delimiter)}[^\s]")
+    if tight.search(unquote("x", header)) or delimiter not in unquote("x", header):
+        return False
+
+    names: list[str] = []
+    with contextlib.suppress(csv.Error):
+        names = next(parse_csv([header], delimiter, options.quoting))[1:]
+    if any(name.startswith(" ") and (name in known_columns or name in options.types) for name in names):
+        return False
+    return any(name[1:] in known_columns for name in names) or not tight.search(unquote("x", "".join(lines)))
 
 
 def has_surplus_values(row: Sequence[str], width: int) -> bool:

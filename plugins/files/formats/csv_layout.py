@@ -15,7 +15,6 @@ from plugins.files.formats.csv_dialect import (
     CsvDialect,
     CsvOptions,
     has_surplus_values,
-    looks_like_data,
 )
 from plugins.files.reading.layout import (
     SAMPLE_ROWS,
@@ -25,6 +24,7 @@ from plugins.files.reading.layout import (
     find_header,
     find_later_table,
     has_units,
+    lacks_header,
 )
 from plugins.shared.text.delimiters import DELIMITERS, parse_csv
 
@@ -52,7 +52,7 @@ class CsvLayout:
     """
 
     def __init__(self, lines: Sequence[str], dialect: CsvDialect, options: CsvOptions) -> None:
-        self._options = replace(options, delimiter=dialect.file_delimiter)
+        self._options = replace(options, delimiter=dialect.file_delimiter, trim=options.trim or dialect.is_spaced)
         self.title_lines = 0
         self.is_too_narrow = False
         self.skips_title = False
@@ -72,6 +72,7 @@ class CsvLayout:
             first_row = cells[header.first]
 
         self._header = first_row
+        self._body = list(itertools.dropwhile(lambda row: row is not first_row, cells))[1:]
         self._lines = lines
         self._table_start = self.title_lines or dialect.skip
         self._table = lines[self._table_start :][:SAMPLE_ROWS]
@@ -81,13 +82,13 @@ class CsvLayout:
         settings: dict[str, Any] = {}
         if self.title_lines and not self.skips_title:
             settings["skip_lines"] = self.title_lines
-        if self._options.header is None and not self.skips_title and looks_like_data(self._header):
+        if self._options.header is None and not self.skips_title and lacks_header(self._header, self._body):
             settings["header"] = False
         return settings
 
     def has_units(self) -> bool:
         """Check whether a line of units is below the header, unless the task skips lines there."""
-        if self._options.header is False or self._options.skip_below_header:
+        if self._options.header is False or self._options.skip_below_header is not None:
             return False
         rows = [row for row in _parse_rows(self._table, self._options).values() if row is not _MALFORMED]
         table = list(itertools.dropwhile(lambda row: not count_cells(row), rows))
@@ -95,7 +96,7 @@ class CsvLayout:
 
     def describe_later_tables(self) -> NoticeText | None:
         """Word the doubt of tables below the first one, if there are any. The lines must be the whole file."""
-        end = len(self._lines) - self._options.skip_footer
+        end = len(self._lines) - (self._options.skip_footer or 0)
         rows = _parse_rows(self._lines[self._table_start : end], self._options)
         numbers, cells = [self._table_start + index for index in rows], list(rows.values())
 
@@ -145,7 +146,7 @@ class CsvLayout:
 
     def count_footer_lines(self, tail: str) -> int:
         """Count the lines of totals and remarks in the text at the end of the file, unless the task skips some."""
-        if self._options.skip_footer:
+        if self._options.skip_footer is not None:
             return 0
         lines = io.StringIO(tail, newline="\n").readlines()[-SAMPLE_ROWS:]
         rows = _parse_rows(lines, replace(self._options, **self.suggest_dialect()))

@@ -4,7 +4,8 @@ Record borders are found by parsing, so line ends within quotes never cut a reco
 follows it, the first line of the record becomes a dead letter. The reader continues with the next line.
 
 A header that does not fit the rows below it is refused with the likely remedy, before anything is published, unless it
-is clearly a title; see `plugins.files.reading.layout`.
+is clearly a title; see `plugins.files.reading.layout`. The last row is judged when the reader gets there; see
+`plugins.files.reading.totals`.
 """
 
 import collections
@@ -12,8 +13,9 @@ import contextlib
 import csv
 import io
 import itertools
+import operator
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
@@ -27,9 +29,22 @@ from collect_node.plugin import CollectContext, Field, Permanent, Record, Reject
 from collect_node.plurals import format_count
 from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
+from plugins.files.formats.csv_types import list_planned_layouts
+from plugins.files.reading import totals
 from plugins.files.reading.blocks import TABLE_BLOCK_BYTES, BlockReader, cut_lines
 from plugins.files.reading.casts import build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.encoding_check import EncodingCheck
+from plugins.files.reading.inference import NULL_TEXTS
+from plugins.files.reading.layout import (
+    TOTAL_WORD,
+    count_cells,
+    describe_amounts,
+    describe_footer,
+    describe_missing_header,
+    describe_units,
+    format_settings,
+    lacks_header,
+)
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -41,17 +56,19 @@ from plugins.files.reading.lines import (
     read_blocks,
     read_blocks_between,
 )
+from plugins.files.reading.local_layouts import build_respelling, find_decimal_marks
 from plugins.files.reading.shards import Segment
-from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult
+from plugins.files.reading.source import PARSE_ROWS, SAMPLE_RECORDS, FileOptions, FilterFactory, ReadResult
 from plugins.files.stores.charset import is_ascii_superset
 from plugins.files.stores.inputs import build_file_changed_error, translate_read_errors
 from plugins.files.writing.partitions import parse_partition_path
 from plugins.shared.reading.selection import check_field_exists, choose_layout
-from plugins.shared.records.formats import STANDARD, ValueLayout
-from plugins.shared.text.delimiters import parse_csv
+from plugins.shared.records.formats import COMMA, STANDARD, ValueLayout, compile_layout
 from plugins.shared.text.guessing import explain_undecodable
 
 if TYPE_CHECKING:
+    import pyarrow as pa
+
     from plugins.files.formats.csv_layout import CsvLayout
 
 MAX_FIELD_CHARS = 1 << 24
@@ -62,6 +79,8 @@ EXTRA_FIELD = "_extra"
 """The field in which a dead letter keeps the values beyond the last column."""
 ROW_NAME = "row_name"
 MAX_SAMPLE_CHARS = 1 << 20
+MAX_FOOTER_BYTES = 1 << 12
+"""The most bytes of remarks and blank lines below a row of totals."""
 _UNDECODED = re.compile("[\udc80-\udcff]")
 _AMOUNT = re.compile(r"[+-]?(?:\d+|\d{1,3}(?:,\d{3})+(?=\.)|\d{1,3}(?:\.\d{3})+(?=,))[.,]\d\d")
 """A number with two decimals, such as -1,200.00 or 1.234,56."""
@@ -86,22 +105,37 @@ class CsvReader(BlockReader):
     _misfit_remedy: str | None = None
     """The end of the reason for a row that is ragged or malformed. None until there is such a row."""
 
+    def __init__(
+        self,
+        segment: Segment,
+        options: FileOptions,
+        make_filter: FilterFactory | None = None,
+        *,
+        known_columns: Collection[str] = (),
+    ) -> None:
+        """`known_columns`: those that earlier runs have read."""
+        self._known_columns = known_columns
+        super().__init__(segment, options, make_filter)
+
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         csv.field_size_limit(MAX_FIELD_CHARS)
         sample = self._open_table()
         if self._may_have_title(sample) and self._detect_layout().skips_title:
             sample = self._skip_title()
+        self._sample = sample
+        self._doubt_missing_header(sample)
         self._check_width(sample)
         self._doubt_title(sample)
         self._doubt_later_tables()
-        self._may_have_units = _lacks_values_in_first_row(sample)
-        self._note_amounts(sample)
+        self._doubt_units(sample)
 
         options = self.options
+        reaches_end = not self._input_file.is_plain or segment.end is None or segment.end >= self._input_file.size
+        self._seeks_total = options.skip_footer is None and reaches_end and len(self.columns) > 1
         # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
-        self._layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
+        self.layouts = {name: self._choose_layout(name, sample) for name in typed if self.columns}
         self._set_types(Schema())
 
         if make_filter is not None and self.columns:
@@ -115,9 +149,11 @@ class CsvReader(BlockReader):
     def prepare_output(self, context: CollectContext) -> None:
         super().prepare_output(context)
         self._set_types(context.request.schema)
-        # A file with a title often has units or a footer too.
-        if self.options.skip_lines or (self._may_have_units and self._detect_layout().has_units()):
-            self._note_extra_lines()
+        self._note_amounts(self._sample)
+        if self.options.skip_lines:  # a file with a title often has a footer too
+            self._note_footer()
+        if self.selection is not None and self._index in dict(self._casts):  # the records have the standard form
+            self.selection.layout = STANDARD
 
     def _set_types(self, planned: Schema) -> None:
         """Set the casts and the schema. A column that the plan has not sampled is text."""
@@ -125,7 +161,12 @@ class CsvReader(BlockReader):
         hints = {field.name: field.type for field in planned.fields}
         self._casts = [
             (self.columns.index(name), build_declared_cast(options.types[name], layout))
-            for name, layout in self._layouts.items()
+            for name, layout in self.layouts.items()
+        ]
+        self._casts += [
+            (self.columns.index(name), build_respelling(layout, options.null_texts))
+            for name, layout in list_planned_layouts(planned).items()
+            if name in self.columns
         ]
         declared = declare_fields(options.types)
         null_texts = options.null_texts
@@ -143,9 +184,15 @@ class CsvReader(BlockReader):
         chunk.scanned += len(rows) + bool(error)
         self._parsed = rows, self._clean_rows(rows)
         self._row_numbers = self._number_rows() if error else {}  # before the casts replace the texts
-        self._convert_rows(self._parsed[1], chunk)
+        rows = self._parsed[1]
+        self._convert_rows(self._drop_total(rows, chunk) if self._seeks_total and not error else rows, chunk)
         if error:
             self._reject_line(error, chunk)
+
+    def list_spaced_names(self) -> list[str]:
+        """Return the names after the first one with their space, if each has one in the header."""
+        names = [f" {name}" for name in self._header[1:]] if self._dialect.is_spaced else self._header[1:]
+        return names if all(name.startswith(" ") for name in names) else []
 
     def skip_rows(self, count: int) -> int:
         """Skip up to `count` records. Returns their number, which is 0 at the end."""
@@ -186,7 +233,7 @@ class CsvReader(BlockReader):
         return cut_regular_records(block, self._dialect.delimiter, options.quotechar)
 
     def _parse_block(self, block: bytes) -> ReadResult:
-        from plugins.files.formats.csv_columns import convert_texts, has_row, parse_texts
+        from plugins.files.formats.csv_columns import convert_texts, has_blank_row, has_row, parse_texts
 
         block = self._cut_regular_records(block)
         table = parse_texts(block, self._encoding, self.columns, self._dialect.delimiter, self.options.quotechar)
@@ -195,11 +242,68 @@ class CsvReader(BlockReader):
         may_repeat_header = len(self._header) > 1 and len(self._header) == len(self.columns)
         if may_repeat_header and has_row(table, self._header):  # only the row path leaves it out
             return ReadResult()
+        if has_blank_row(table) or self._may_end_with_total(table, len(block)):
+            return ReadResult()
 
         result = self._build_block_result(table, len(block))
         casts = [(index, cast, parse_type(cast.kind)) for index, cast in self._casts]
         result.table = convert_texts(result.table, self._dialect.nulls, casts)
         return result
+
+    def _may_end_with_total(self, table: "pa.Table", size: int) -> bool:
+        """Check the table of the next `size` bytes."""
+        if not self._seeks_total or len(self._peek_bytes(size + MAX_FOOTER_BYTES)) >= size + MAX_FOOTER_BYTES:
+            return False
+        last = table.slice(max(0, table.num_rows - 2 * totals.COMPARED_ROWS))
+        return self._find_possible_total([list(row.values()) for row in last.to_pylist()]) is not None
+
+    # ---- the row of totals
+
+    def _find_possible_total(self, rows: list[list[str]]) -> tuple[int, list[list[str]]] | None:
+        """Return the index of the last full row if it may have totals, and some rows of data."""
+        index = totals.find_last_full_row(rows)
+        if index is None or len(rows[index]) != len(self.columns):
+            return None
+        others = (
+            rows[max(0, index - totals.COMPARED_ROWS) : index] if index > 2 else self._sample[: totals.COMPARED_ROWS]
+        )
+        above = [
+            self._dialect.spell_nulls(row)
+            for row in others
+            if len(row) == len(self.columns) and row != rows[index] and count_cells(row) > 1
+        ]
+        return (index, above) if totals.may_be_total(self._dialect.spell_nulls(rows[index]), above) else None
+
+    def _drop_total(self, rows: list[list[str]], chunk: ReadResult) -> list[list[str]]:
+        """Return the rows that were just parsed, without the totals if they end the file."""
+        if (found := self._find_possible_total(rows)) is None:
+            return rows
+        index, above = found
+        below = [*rows[index + 1 :], *self._peek_rows()]
+        if totals.find_last_full_row(below) is not None:
+            return rows
+
+        verdict = totals.judge_total(self._dialect.spell_nulls(rows[index]), above, self._read_whole_table())
+        has_remarks = any(count_cells(row) and not self._is_comment(row[0]) for row in below)
+        if verdict is totals.Verdict.TOTAL and not has_remarks:
+            if self._reports_rejects:
+                chunk.count_ignored_records(totals.LEFT_OUT)
+            self.notes.append(totals.describe_total("skip_footer"))
+            return [*rows[:index], *rows[index + 1 :]]
+        if verdict is not totals.Verdict.DATA:
+            doubt = totals.describe_likely_total("skip_footer", 1 + len(below))
+            chunk.doubt = doubt.add_prefix(f"{self._input_file.label}: ")
+        return rows
+
+    def _read_whole_table(self) -> Iterator[list[str]]:
+        segment = Segment(self._input_file, None, self._input_file.size if self._input_file.is_plain else None)
+        with contextlib.closing(CsvReader(segment, self.options, known_columns=self._known_columns)) as reader:
+            yield from reader.iter_full_rows()
+
+    def iter_full_rows(self) -> Iterator[list[str]]:
+        """Yield the remaining rows that have a field for each column, as texts."""
+        while any(parsed := self._parse_rows(PARSE_ROWS)):
+            yield from (row for row in self._clean_rows(parsed[0]) if len(row) == len(self.columns))
 
     # ---- from the first byte to the first record
 
@@ -215,7 +319,7 @@ class CsvReader(BlockReader):
             if error.code == "encoding" and (others := self._suggest_options()):
                 raise Permanent(f"{error}; also {others}", code=error.code) from None
             raise
-        self._parse_rows(self.options.skip_below_header)
+        self._parse_rows(self.options.skip_below_header or 0)
         return self._peek_rows()
 
     def _open_text(self) -> None:
@@ -236,7 +340,7 @@ class CsvReader(BlockReader):
         self._head_lines = head.rpartition(b"\n")[0]
         self._encoding_problem = ""
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
-        self._dialect = csv_dialect.sniff_dialect(lines, self.options)
+        self._dialect = csv_dialect.sniff_dialect(lines, self.options, self._known_columns)
         self._first_lines = lines
 
         self._start_parsing_at_offset(itertools.chain([first[bom_length:]], source), bom_length)
@@ -250,7 +354,7 @@ class CsvReader(BlockReader):
 
     def _reset_parser(self) -> None:
         lines = self._text.iter_lines()
-        self._rows = parse_csv(lines, self._dialect.delimiter, self.options.quoting, trim=self.options.trim)
+        self._rows = self._dialect.parse_lines(lines)
 
     def _read_header(self) -> tuple[list[str], list[str]]:
         """Return the first record if it is a header, and the names of the columns."""
@@ -260,11 +364,6 @@ class CsvReader(BlockReader):
 
         header = self._read_first_row()
         names = self._dialect.spell_nulls(header)
-        if options.header is None and csv_dialect.looks_like_data(names):
-            problem = f"the first line begins with {names[0].strip()}, but is read as the header"
-            remedy = SetOption("source.header", value=False, text="set header = false")
-            self.warnings = [as_warning(f"{self._name}: {problem}; if it is data, {remedy}, otherwise header = true")]
-
         if options.header is False:  # the first row is data, and only tells the number of columns
             self._text.rewind()
             self._reset_parser()
@@ -288,12 +387,14 @@ class CsvReader(BlockReader):
         """Read the first record that is neither blank nor a comment."""
         rows: list[list[str]] = [[]]
         self._line = self._dialect.skip
-        while rows and (not rows[0] or self._is_comment(rows[0][0])):
+        is_blank = _is_blank if self.options.header is None else operator.not_  # a stated header may have no names
+        while rows and (is_blank(rows[0]) or self._is_comment(rows[0][0])):
             rows, error = self._parse_rows(1)
+            rows = self._clean_rows(rows)
             self._line += 1
         if error:
             raise Permanent(f"{self._name}: the header is not CSV: {error}", code="source-damaged")
-        return self._clean_rows(rows)[0] if rows else []
+        return rows[0] if rows else []
 
     def _check_width(self, sample: Sequence[Sequence[str]]) -> None:
         """Add a column for R's row names. Raises Permanent if the header is too short for another reason."""
@@ -342,13 +443,20 @@ class CsvReader(BlockReader):
         domain = get_domain(self.options.types[name])
         if domain == ordering.STRING:
             return STANDARD
-        return choose_layout(name, domain, lambda _: values, self.options.formats)
+        layout = choose_layout(name, domain, lambda _: values, self.options.formats)
+        if layout is STANDARD and domain == ordering.NUMBER and "." in "".join(values):
+            columns = (set(self._get_column_values(other, sample)) - set(NULL_TEXTS) for other in self.columns)
+            if find_decimal_marks(columns) == {COMMA} and all(map(compile_layout(COMMA).read, filter(None, values))):
+                return compile_layout(COMMA)  # 1.200 is 1200
+        return layout
 
     def _seek_segment(self, segment: Segment) -> None:
         """Go to the start of a segment of a plain file. Raises Permanent if the file has changed since the plan."""
         first = self._text.get_offset()
         self.position = start = max(first, segment.start or 0)  # an earlier run may have seen only part of the header
-        self.data_end = find_tail_offset(self._stream, self._input_file.size, self.options.skip_footer, self.line_end)
+        self.data_end = find_tail_offset(
+            self._stream, self._input_file.size, self.options.skip_footer or 0, self.line_end
+        )
         end = self.data_end if segment.end is None else segment.end
         self._start_parsing_at_offset(
             read_blocks_between(self._stream, self._name, start, end, self.line_end, first), start
@@ -401,6 +509,18 @@ class CsvReader(BlockReader):
             # Rows that are too wide become dead letters, so such a run does not pass for complete.
             self.warnings = [as_warning(doubt) if layout.is_too_narrow else doubt]
 
+    def _doubt_missing_header(self, sample: Sequence[list[str]]) -> None:
+        spell = self._dialect.spell_nulls
+        if self.options.header is None and lacks_header(spell(self._header), list(map(spell, sample))):
+            doubt = describe_missing_header("header", as_data=False, as_header=True)
+            self.warnings = [doubt.add_prefix(f"{self._input_file.label}: ")]
+
+    def _doubt_units(self, sample: Sequence[Sequence[str]]) -> None:
+        if self.warnings or not _lacks_values_in_first_row(sample) or not self._detect_layout().has_units():
+            return
+        doubt = describe_units(self._suggest_options(), "skip_below_header", 0)
+        self.warnings = [doubt.add_prefix(f"{self._input_file.label}: ")]
+
     def _doubt_later_tables(self) -> None:
         """Look for several tables if the file is short enough to be in memory, and has a blank line inside."""
         self._has_later_tables = False
@@ -434,8 +554,6 @@ class CsvReader(BlockReader):
 
         `header`: the options for the header, if the caller has found them.
         """
-        from plugins.files.reading.layout import format_settings
-
         layout = self._detect_layout()
         settings = (header or layout.suggest_header()) | layout.suggest_dialect()
         if layout.has_units():
@@ -444,38 +562,34 @@ class CsvReader(BlockReader):
             settings["skip_footer"] = footer_lines
         return format_settings(settings)
 
-    def _note_extra_lines(self) -> None:
-        """Name the options that leave out a line of units and a footer."""
-        from plugins.files.reading.layout import describe_footer, describe_units
-
-        layout = self._detect_layout()
-        # The doubt of several tables has its own values for `skip_footer`.
-        footer_lines = 0 if self._has_later_tables else layout.count_footer_lines(self._read_tail())
-        if layout.has_units():
-            self.notes.append(describe_units(footer_lines))
-        elif footer_lines:
-            self.notes.append(describe_footer(footer_lines, "line"))
+    def _note_footer(self) -> None:
+        """Name the option that leaves out remarks at the end. Totals and later tables have notices of their own."""
+        tail = self._read_tail()
+        count = 0 if self._has_later_tables else self._detect_layout().count_footer_lines(tail)
+        if not count:
+            return
+        first = next(filter(str.strip, tail.splitlines()[-count:]), "")
+        is_total = TOTAL_WORD.search(first) and first.count(self._dialect.file_delimiter) + 1 >= len(self.columns)
+        if not is_total:
+            self.notes.append(describe_footer(count, "line"))
 
     def _note_amounts(self, sample: Sequence[Sequence[str]]) -> None:
-        """Name the types for columns of amounts that the inference leaves as text, because they have commas."""
+        """Name the types for columns of amounts with commas that are read as text."""
         if not self.options.infer:
             return
         rows = [row for row in sample if len(row) == len(self.columns)]
         columns = zip(self.columns, zip(*rows, strict=True), strict=False)
-        if names := [name for name, values in columns if name not in self.options.types and _are_amounts(values)]:
-            from plugins.files.reading.layout import describe_amounts
-
+        converted = {self.columns[index] for index, _ in self._casts}
+        if names := [name for name, values in columns if name not in converted and _are_amounts(values)]:
             self.notes.append(describe_amounts(names))
 
     def _explain_misfit(self, problem: str) -> str:
         """Return the reason for a ragged or malformed row, with the option that would make such rows fit."""
         if self._misfit_remedy is None:
-            from plugins.files.reading.layout import format_settings
-
             settings = self._detect_layout().suggest_dialect()
             self._misfit_remedy = f"; such rows fit if you {format_settings(settings)}" if settings else ""
             if not (settings or self.options.skip_lines):
-                self._note_extra_lines()
+                self._note_footer()
         return problem + self._misfit_remedy
 
     def _read_tail(self) -> str:
@@ -577,10 +691,18 @@ class CsvReader(BlockReader):
         chunk.records += [dict(zip(columns, row)) for row in good]  # noqa: B905 -- a check would cost a fifth more
 
     def _keep_record_rows(self, rows: list[list[str]], chunk: ReadResult) -> list[list[Any]]:
-        """Leave out the rows that do not decode or do not fit the columns, comments, and repeated headers."""
+        """Leave out the rows that do not decode or do not fit the columns, blank rows, comments and repeated headers.
+
+        In a single column, `""` is how programs write a missing value.
+        """
         if self._undecoded:
             self._encoding_check.check_around(self._parsed_at)
             rows = [row for row in rows if self._check_row_encoding(row, chunk)]
+
+        if blank := [row for row in rows if row and not row[0].strip(" \t") and _is_blank(row) and row != [""]]:
+            if self._reports_rejects:
+                chunk.count_ignored_records("an empty row", len(blank))
+            rows = [row for row in rows if row == [""] or not _is_blank(row)]
 
         width = len(self.columns)
         good: list[list[Any]] = [row for row in rows if len(row) == width]
@@ -670,6 +792,10 @@ class CsvReader(BlockReader):
         else:
             heights = [1] * len(raw_rows)
         return dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
+
+
+def _is_blank(row: Sequence[str]) -> bool:
+    return not "".join(row).strip(f" \t{csv_dialect.NULL_SENTINEL}")
 
 
 def _are_amounts(values: Sequence[str]) -> bool:

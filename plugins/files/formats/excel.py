@@ -45,7 +45,7 @@ from plugins.files.formats import excel_process
 from plugins.files.formats.csv_reader import number_repeated_names
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
-from plugins.files.reading import layout
+from plugins.files.reading import layout, totals
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FileOptions, FilterFactory
 from plugins.files.stores.compression import detect_codec
@@ -79,9 +79,13 @@ class ExcelOptions(TypedJsonOptions, kw_only=True):
         ),
     ] = None
     skip_footer: Annotated[
-        int | dict[str, int],
-        about("Rows with values at the end of a sheet, such as a sum, or a table of these by sheet.", 1),
-    ] = 0
+        int | dict[str, int] | None,
+        about(
+            "Rows with values at the end of a sheet, such as remarks, or a table of these by sheet. By default only a "
+            "row of totals; `0` keeps that.",
+            1,
+        ),
+    ] = None
     null: Annotated[list[str], about("Texts and error values that mean null.", ["#N/A", "-"])] = []
 
     def __post_init__(self) -> None:
@@ -92,7 +96,7 @@ class ExcelOptions(TypedJsonOptions, kw_only=True):
                 raise InvalidOption("header_row", "is no range of rows", allowed="the first and last row, as in [2, 3]")
             if isinstance(rows, int) and rows < 0:
                 raise InvalidOption("header_row", "is negative", allowed="the number of a row, or 0 for no header")
-        if any(count < 0 for count in _list_sheet_values(self.skip_footer)):
+        if any(count < 0 for count in _list_sheet_values(self.skip_footer or 0)):
             raise InvalidOption("skip_footer", "is negative", allowed="a number of rows")
 
 
@@ -227,6 +231,7 @@ class ExcelReader(SequenceReader):
         """Sheet -> the number of the last row of its header."""
         self._merges: dict[str, list[layout.MergedRange]] = {}
         self._row_counts: dict[str, int] = {}
+        self._with_totals = set[str]()
         self._types: dict[str, Type] = {}
         self.warnings = []
 
@@ -296,7 +301,11 @@ class ExcelReader(SequenceReader):
 
         self._header_ends[sheet] = last
         titles = _join_header_rows(head, first, last, self._merges.get(sheet, []))
-        scan = self._scan_rows(sheet, itertools.chain(head[last:], rows))
+        footer_rows = _get_sheet_value(self.options.skip_footer, sheet)
+        scan = self._scan_rows(sheet, itertools.chain(head[last:], rows), footer_rows or 0)
+        has_total = footer_rows is None and not (guess or scan.later_tables) and self._check_total(sheet, scan)
+        if has_total and sheet in self._with_totals:
+            scan = self._scan_rows(sheet, self._read_sheet_rows(sheet), 1)
         self._add_columns(sheet, titles, scan.classes)
         if guess:  # what is above the likely header is a title, and no table
             scan.later_tables = {row: above for row, above in scan.later_tables.items() if row > guess.last + 1}
@@ -317,16 +326,57 @@ class ExcelReader(SequenceReader):
                     f"{self._name_option('header_row', sheet)} = {start}",
                 )
             )
+        elif first == last > 0:
+            self._doubt_first_rows(sheet, head, last, is_stated=stated is not None)
         if scan.later_tables:
             self._doubt_later_tables(sheet, scan)
-        elif not guess and last > start and (count := self._count_footer_rows(sheet, scan)):
+        elif not (guess or has_total) and last > start and (count := self._count_footer_rows(sheet, scan)):
             self.notes.append(layout.describe_footer(count, "row", self._name_option("skip_footer", sheet)))
 
-    def _scan_rows(self, sheet: str, rows: Iterator[list[Any]]) -> _Scan:
+    def _doubt_first_rows(self, sheet: str, head: list[list[Any]], header: int, *, is_stated: bool) -> None:
+        """Doubt a header in the row with this number that looks like data, and a row of units below it."""
+        option = self._name_option("header_row", sheet)
+        table = list(filter(None, head[header - 1 :]))
+        if is_stated or not table:
+            return
+        if layout.lacks_header(table[0], table[1:]):
+            doubt = layout.describe_missing_header(option, 0, header)
+        elif layout.has_units(table):
+            doubt = layout.describe_units(layout.format_settings({option: [header, header + 1]}), option, header)
+        else:
+            return
+        self.warnings.append(doubt.add_prefix(f"{self._input_file.label}: "))
+
+    def _check_total(self, sheet: str, scan: _Scan) -> bool:
+        """Check whether the sheet ends with totals. Add it to `_with_totals` if that is certain, or else doubt it."""
+        tail = list(scan.tail)
+        if (index := totals.find_last_full_row(tail)) is None:
+            return False
+        above = [row for row in tail[:index] if layout.count_cells(row) > 1][-totals.COMPARED_ROWS :]
+        if not totals.may_be_total(tail[index], above):
+            return False
+
+        verdict = totals.judge_total(tail[index], above, filter(None, self._read_sheet_rows(sheet)))
+        option = self._name_option("skip_footer", sheet)
+        count = _count_filled_rows(tail[index:])
+        if verdict is totals.Verdict.TOTAL and count == 1:
+            self._with_totals.add(sheet)
+            self.notes.append(totals.describe_total(option))
+        elif verdict is not totals.Verdict.DATA:
+            self.warnings.append(totals.describe_likely_total(option, count).add_prefix(f"{self._input_file.label}: "))
+        return verdict is not totals.Verdict.DATA
+
+    def _read_sheet_rows(self, sheet: str) -> Iterator[list[Any]]:
+        """Yield the rows below the header of a sheet."""
+        for name, rows in self._read_sheets():
+            if name == sheet:
+                yield from itertools.islice(rows, self._header_ends[sheet], None)
+                return
+
+    def _scan_rows(self, sheet: str, rows: Iterator[list[Any]], footer_rows: int) -> _Scan:
         """Go through the rows below the header."""
         scan = _Scan()
         footer = collections.deque[tuple[int, list[Any]]]()  # the last rows with values, held back for `skip_footer`
-        footer_rows = _get_sheet_value(self.options.skip_footer, sheet) or 0
         count = formulas = last_blank = 0
         for row_number, row in enumerate(rows, 1):
             filled = _count_values(row)
@@ -355,7 +405,7 @@ class ExcelReader(SequenceReader):
 
     def _count_footer_rows(self, sheet: str, scan: _Scan) -> int:
         """Count the rows of totals and remarks at the end of a sheet, unless the task skips some."""
-        if _get_sheet_value(self.options.skip_footer, sheet):
+        if _get_sheet_value(self.options.skip_footer, sheet) is not None:
             return 0
         if scan.later_tables:
             return scan.count_rows_below_tables()[0]
@@ -412,7 +462,7 @@ class ExcelReader(SequenceReader):
             ]
 
             for row in itertools.islice(rows, header_end + min(start, count), header_end + count):
-                if row.count("") == len(row):
+                if layout.is_blank(row):
                     yield "an empty row", 1
                     continue
                 cells = self._clean_cells(row)
@@ -425,7 +475,7 @@ class ExcelReader(SequenceReader):
 
 
 def _count_values(row: list[Any]) -> int:
-    return len(row) - row.count("")
+    return 0 if layout.is_blank(row) else len(row) - row.count("")
 
 
 def _count_filled_rows(rows: Sequence[list[Any]]) -> int:

@@ -11,9 +11,11 @@ last_result    finds the files that are empty or smaller, compared with the resu
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
 encoding_check refuses a file that is in another encoding as a whole
 layout         finds the header and the footer of a table that was made for people
+totals         recognises a last row of totals
 blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
 small_batches  joins the batches of small files
 inference      infers the types of CSV columns
+local_layouts  infers how a CSV file writes numbers and dates, such as 1.234,5
 casts          converts text to numbers, dates and other types
 columns        selects rows of Arrow tables and adds fields to them
 """

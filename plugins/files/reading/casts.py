@@ -32,12 +32,14 @@ class Cast(NamedTuple):
 
     `parse(text)`: the value of a text; raises ValueError. `parse_all`: the same for a column, faster; or None.
     `is_standard`: the texts are not written in a special format.
+    `is_respelling`: they become text in the standard form.
     """
 
     kind: str
     parse: Callable[[str], Any]
     parse_all: Callable[[Sequence[str]], list[Any]] | None = None
     is_standard: bool = True
+    is_respelling: bool = False
 
     def convert_column(self, texts: Sequence[str | None]) -> tuple[list[Any], bool]:
         """Return the values, and whether all texts converted. A text that does not gives a ValueError in its place.
@@ -70,6 +72,8 @@ class Cast(NamedTuple):
             return (parse or self.parse)(value)
         except ValueError as error:
             shown = repr(to_text(value)[:100])
+            if self.is_respelling:
+                return ValueError(f"{shown} does not fit, because {error}")
             is_too_precise = isinstance(error, WouldBeRounded)
             if self.kind == "date" and is_too_precise:
                 return ValueError(f"{shown} has a time of day; use the type datetime or timestamp")

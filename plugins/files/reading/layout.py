@@ -4,8 +4,8 @@ The rows are those of a CSV file or a sheet: lists of cells, which are texts, or
 
 A reader follows a guess only if it is certain, and only for a file whose table it could not read otherwise. So a task
 that works never changes what it reads. In all other cases the reader names the options that would apply the guess. It
-stops for a likely title or a later table, whose header would become a row. No row below the header is ever left out by
-a guess.
+stops for a likely title, a later table or a row of units, which would become rows, and for a first row that looks like
+data. `totals` judges the last row.
 """
 
 import itertools
@@ -36,7 +36,14 @@ _VALUE = re.compile(r"\W*\d[\d\WTZeE]*")
 _INDEX_BASE = re.compile(r".*= ?100\W*")
 """The unit of an index, such as "2002=100"."""
 _YEAR = re.compile(r"(?:1[89]|2[01])\d\d(?:\.0)?")
-_TOTAL = re.compile(r"\b(?:(?:sub)?totals?|sum|summe|gesamt)\b|[合总總小][计計]", re.IGNORECASE)
+TOTAL_WORD = re.compile(
+    r"\b(?:(?:sub)?totals?|total[et]|totaal|sum|summ?a|(?:end|gesamt)?summe|(?:ins)?gesamt|razem|итого)\b|[合总總小][计計]",
+    re.IGNORECASE,
+)
+_KINDS = {
+    "number": re.compile(r"\s*[+-]?\d+(?:[.,]\d+)*(?:[eE][+-]?\d+)?\s*"),
+    "date": re.compile(r"\s*\d{1,4}[./-]\d\d?[./-]\d{1,4}(?:[T ][\d:.+Z-]+)?\s*"),
+}
 _LABEL = re.compile("[:\uff1a]")
 """The colon of a remark such as "Unit: tonnes"."""
 
@@ -160,12 +167,12 @@ def find_footer(rows: Sequence[Row], columns: int) -> int:
         return len(rows)
 
     # A row of data may have few cells too, so the footer must also begin unlike the rows above it.
-    has_value_first = _is_value(_list_cells(rows[end - 1])[0])
+    has_value_first = is_value(_list_cells(rows[end - 1])[0])
     table = list(itertools.dropwhile(lambda row: 2 * count_cells(row) <= columns, rows[:end]))  # without a title
     patterns = [_list_filled_columns(row) for row in table[1:]]
     for index in range(end, len(rows)):
         cells = _list_cells(rows[index])
-        is_remark = bool(cells) and not _is_value(cells[0]) and (len(cells) == 1 or has_value_first)
+        is_remark = bool(cells) and not is_value(cells[0]) and (len(cells) == 1 or has_value_first)
         is_usual = _list_filled_columns(rows[index]) in patterns
         if not cells or (is_remark and not is_usual) or _is_total(rows[index]):
             return index if any(map(count_cells, rows[index:])) else len(rows)
@@ -183,11 +190,58 @@ def has_units(table: Sequence[Row]) -> bool:
     if columns == [0]:  # the heading of a section, or a row that lacks its other values
         return False
     for column in columns:
-        is_unit = not _is_value(units[column]) or _INDEX_BASE.fullmatch(units[column])
+        is_unit = not is_value(units[column]) or _INDEX_BASE.fullmatch(str(units[column]))
         below = _list_cells([row[column] for row in body if column < len(row)])
-        if not (is_unit and below and all(map(_is_value, below))):
+        if not (is_unit and below and all(map(is_value, below))):
             return False
     return True
+
+
+def lacks_header(first: Row, below: Sequence[Row]) -> bool:
+    """Check whether the first row has a number or a date wherever the rows below it have, and no series of names."""
+    values = {column: cell for column, cell in enumerate(first) if _classify_cell(cell) in _KINDS}
+    if not values or _is_series(list(values.values()), has_label=0 not in values):
+        return False
+    body = [row for row in below if len(row) == len(first) and count_cells(row)]
+    if not body:
+        return 0 in values
+
+    has_equal_kind = False
+    for column, cell in enumerate(first):
+        cells = [row[column] for row in body if _classify_cell(row[column])]
+        kinds = set(map(_classify_cell, cells))
+        if len(kinds) != 1 or kinds == {"text"} or not _classify_cell(cell):
+            continue
+        is_only_year = _is_year(cell) and len(values) == 1 and not any(map(_is_year, cells))
+        if _classify_cell(cell) not in kinds or is_only_year:
+            return False
+        has_equal_kind = True
+    return has_equal_kind
+
+
+def _classify_cell(cell: Any) -> str:
+    """Return one of `_KINDS`, "text", or "" for a missing value."""
+    if not isinstance(cell, str):
+        return "number" if isinstance(cell, int | float) else "date"
+    if cell.strip() in NULL_TEXTS:
+        return ""
+    return next((kind for kind in ("date", "number") if _KINDS[kind].fullmatch(cell)), "text")
+
+
+def _is_year(cell: Any) -> bool:
+    return bool(_YEAR.fullmatch(str(cell).strip()))
+
+
+def _is_series(cells: Sequence[Any], *, has_label: bool) -> bool:
+    """Check whether the values in a first row are years in order, or number the columns as in 0, 1, 2."""
+    texts = [str(cell).strip().removesuffix(".0") for cell in cells]
+    if len(texts) < 2 or not all(map(str.isdecimal, texts)) or max(map(len, texts)) > 4:
+        return False
+    numbers = list(map(int, texts))
+    if all(map(_is_year, texts)):
+        return sorted(set(numbers)) in (numbers, numbers[::-1])
+    may_count = numbers[0] == 0 or (has_label and numbers[0] == 1 and len(numbers) > 2)
+    return may_count and numbers == list(range(numbers[0], numbers[0] + len(numbers)))
 
 
 def find_later_table(rows: Sequence[Row]) -> LaterTable | None:
@@ -225,6 +279,10 @@ def _cut_footer(table: Sequence[Row]) -> list[Row]:
     return list(filter(count_cells, table[: find_footer(table, count_cells(table[0]))]))
 
 
+def is_blank(row: Row) -> bool:
+    return all(isinstance(cell, str) and not cell.strip() for cell in row)
+
+
 def count_cells(row: Row) -> int:
     """Count the cells that are not blank."""
     return len(_list_filled_columns(row))
@@ -238,24 +296,29 @@ def _list_cells(row: Row) -> list[Any]:
     return [row[column] for column in _list_filled_columns(row)]
 
 
-def _is_value(cell: Any) -> bool:
+def is_value(cell: Any) -> bool:
     return not isinstance(cell, str) or cell in NULL_TEXTS or bool(_VALUE.fullmatch(cell))
 
 
 def _has_only_names(row: Row) -> bool:
     """Check whether a row has no values, apart from a series of years."""
-    values = [str(cell).strip() for cell in _list_cells(row) if _is_value(cell)]
+    values = [str(cell).strip() for cell in _list_cells(row) if is_value(cell)]
     return len(values) != 1 and all(map(_YEAR.fullmatch, values))
 
 
 def _is_total(row: Row) -> bool:
     cells = _list_cells(row)
-    return bool(cells and _TOTAL.search(str(cells[0]))) and not _has_only_names(row)
+    return bool(cells and TOTAL_WORD.search(str(cells[0]))) and not _has_only_names(row)
 
 
 def format_settings(settings: Mapping[str, object]) -> str:
     """Word the remedy of setting these options of the source."""
     return " and ".join(str(SetOption(f"source.{name}", value)) for name, value in settings.items())
+
+
+def format_alternative(option: str, value: int) -> str:
+    """Word a second remedy, which need not say again that the option belongs to the source."""
+    return str(SetOption(f"source.{option}", value, f"set {option} = {json.dumps(value)}"))
 
 
 def format_key(option: str, name: str) -> str:
@@ -289,11 +352,16 @@ def describe_footer(count: int, noun: str, option: str = "skip_footer") -> str:
     )
 
 
-def describe_units(footer_lines: int) -> str:
-    """Word the note on a line of units in a CSV file, and on its footer if it has one."""
-    problem = "the line below the header seems to hold units"
-    settings = {"skip_below_header": 1}
-    if footer_lines:
-        problem += f", and the last {format_count(footer_lines, 'line')} totals or remarks"
-        settings["skip_footer"] = footer_lines
-    return f"{problem}; to leave these out of every file, {format_settings(settings)}"
+def describe_units(remedy: str, option: str, as_data: int) -> NoticeText:
+    """Word the doubt of a row of units. `remedy` leaves it out, and `option` with the value `as_data` keeps it."""
+    remedies = f"if it does, {remedy}. If it is data, {format_alternative(option, as_data)}"
+    return UNCLEAR_LAYOUT.attach("the row below the header seems to hold units", remedies)
+
+
+def describe_missing_header(option: str, as_data: int, as_header: int) -> NoticeText:
+    """Word the doubt of a first row that `lacks_header`, with the value of the option for each reading."""
+    remedies = (
+        f"if it is data, {format_settings({option: as_data})}. "
+        f"If it is the header, {format_alternative(option, as_header)}"
+    )
+    return UNCLEAR_LAYOUT.attach("the first row is read as the header, but looks like the rows below it", remedies)

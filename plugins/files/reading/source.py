@@ -247,6 +247,7 @@ class ReadResult(msgspec.Struct):
         scanned: The number of records that were read; 0 at the end.
         size: Their bytes.
         table: The records as columns; `records` is then empty.
+        doubt: What must be reported before these records are passed on.
         duplicate_keys: The number of records in which a JSON object repeats a key.
 
     """
@@ -259,6 +260,7 @@ class ReadResult(msgspec.Struct):
     size: int = 0
     table: "pa.Table | None" = None
     duplicate_keys: int = 0
+    doubt: NoticeText | None = None
 
     def count_ignored_records(self, reason: str, count: int = 1) -> None:
         self.ignored[reason] = self.ignored.get(reason, 0) + count
@@ -593,6 +595,8 @@ class FileSource(Source[FileOptionsT]):
                 first = position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
                     self._report_notes(reader)
+                    if chunk.doubt:
+                        self.context.report(as_warning(chunk.doubt) if context.is_preview else chunk.doubt)
                     if chunk.duplicate_keys:
                         self.context.count_changed_values("any field", DUPLICATE_KEY, chunk.duplicate_keys)
                     end = [number, reader.position] if is_bundle else reader.position
@@ -632,8 +636,15 @@ class FileSource(Source[FileOptionsT]):
     ) -> SegmentReader:
         """Open a reader that adds the partition columns. `field`: the field by which `make_filter` selects."""
         values = self._parse_partition_values(segment.input_file, flags) if self.options.hive_partitioning else {}
-        open_reader = functools.partial(self.Reader, segment, self.options)
+        open_reader = functools.partial(self._open_reader, segment)
         return PartitionReader(open_reader, values, make_filter, field) if values else open_reader(make_filter)
+
+    def _open_reader(self, segment: Segment, make_filter: FilterFactory | None = None) -> SegmentReader:
+        return self.Reader(segment, self.options, make_filter)
+
+    def _get_formats(self, planned: Schema) -> Mapping[str, str]:  # noqa: ARG002 -- for subclasses
+        """Return the layouts of the fields that are not to be detected in each file."""
+        return self.options.formats
 
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
         return convert_integer_columns(parse_partition_path(input_file), flags)
@@ -652,7 +663,8 @@ class FileSource(Source[FileOptionsT]):
     def _build_filter_factory(self, context: CollectContext, flags: str) -> FilterFactory:
         reports = context.request.range is None or "r" in flags
         new = "n" in flags
-        return lambda sample: build_record_filter(context, sample, self.options.formats, reports=reports, new=new)
+        formats = self._get_formats(context.request.schema)
+        return lambda sample: build_record_filter(context, sample, formats, reports=reports, new=new)
 
     def _add_file_field(self, schema: Schema) -> Schema:
         name = self.options.file_field
@@ -702,7 +714,13 @@ class FileSource(Source[FileOptionsT]):
             self.schema = self._infer_schema(segments)
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
-        """Infer the types from a sample that is spread over the segments, and from all their partition folders."""
+        return self._sample_columns(segments)[0]
+
+    def _sample_columns(self, segments: Sequence[Segment]) -> tuple[Schema, Mapping[str, list[Any]]]:
+        """Infer the types from a sample that is spread over the segments, and from all their partition folders.
+
+        Also returns the sampled values of the columns in the files.
+        """
         sampled = spread_evenly(segments)
         declared = dict[str, Field]()
         columns = collections.defaultdict[str, list[Any]](list)
@@ -715,7 +733,7 @@ class FileSource(Source[FileOptionsT]):
                     _append_to_columns(records, columns)
                     columns |= {field.name: [] for field in schema.fields if field.name not in columns}
         if len(columns) > MAX_FIELDS:  # more than a sink accepts as columns
-            return Schema()
+            return Schema(), {}
 
         in_files = set(columns)
         if self.options.hive_partitioning:
@@ -724,12 +742,11 @@ class FileSource(Source[FileOptionsT]):
                     if name not in in_files:
                         columns[name].append(value)
 
-        return Schema(
-            tuple(
-                declared.get(name) or self._infer_field(name, values, is_partition=name not in in_files)
-                for name, values in columns.items()
-            )
+        fields = (
+            declared.get(name) or self._infer_field(name, values, is_partition=name not in in_files)
+            for name, values in columns.items()
         )
+        return Schema(tuple(fields)), {name: values for name, values in columns.items() if name in in_files}
 
     def _read_samples(self, segment: Segment, files: int) -> Iterator[tuple[Schema, list[Record]]]:
         """Yield this segment's share of the sample: all its records, or those at a few places from start to end."""
@@ -740,9 +757,7 @@ class FileSource(Source[FileOptionsT]):
             size //= places
             offsets = find_sample_offsets(segment.input_file, segment.start or 0, segment.size - size, places)
         for start in (segment.start, *offsets):
-            with contextlib.closing(
-                self.Reader(Segment(segment.input_file, start, segment.end), self.options)
-            ) as reader:
+            with contextlib.closing(self._open_reader(Segment(segment.input_file, start, segment.end))) as reader:
                 if start in offsets:  # it may lie inside a quoted field, whose lines are not records
                     reader.read_chunk(SAMPLE_RECORDS, size // 8)
                 yield reader.schema, reader.read_chunk(size, size).records
@@ -1059,7 +1074,7 @@ class FileSource(Source[FileOptionsT]):
 
         A compressed file gets only one span, because each would decompress it from its beginning.
         """
-        finder = SliceFinder(field, slices, self.options.formats)
+        finder = SliceFinder(field, slices, self._get_formats(self.schema))
         reader = self._open_segment(segment, finder.build_filter, field, self._column_flags)
         max_spans = MAX_SPANS_PER_FILE if segment.input_file.is_plain else 1
         size = max(SCAN_BYTES[0], SCAN_BYTES[1] // max(16, len(slices)))

@@ -240,9 +240,8 @@ async def test_a_header_of_very_many_columns_is_read_at_once(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("text", "expected", "warning"),
     [
-        ("1,name\n5,a\n", [{"1": "5", "name": "a"}], "set header = false"),
-        ("\n2020,2025\n5,6\n", [{"2020": "5", "2025": "6"}], "read as the header"),
-        ("2023,2024\n5,6\n", [{"2023": "5", "2024": "6"}], "read as the header"),
+        ("\n2020,2025\n5,6\n", [{"2020": "5", "2025": "6"}], ""),
+        ("2023,2024\n5,6\n", [{"2023": "5", "2024": "6"}], ""),
         ("land,2023\nNO,6\n", [{"land": "NO", "2023": "6"}], ""),
         ('"x";"x"\n"r1";1;2\n', [{"row_name": "r1", "x": "1", "x_1": "2"}], "one field more"),
         ('a,b\n1,2,"\n"\n3,4, \n', [{"a": "1", "b": "2"}, {"a": "3", "b": "4"}], ""),

@@ -51,7 +51,7 @@ async def test_shards_never_tear_a_record(
     writer.writerows([["p", "q"], *rows])
     data = text.getvalue().removesuffix("" if trailing else end).encode()
     records, rejected = await read_csv(tmp_path, (b"\xef\xbb\xbf" if bom else b"") + data, shards=shards)
-    assert [[record["p"], record["q"]] for record in records] == rows
+    assert [[record["p"], record["q"]] for record in records] == [row for row in rows if "".join(row).strip(" \t")]
     assert not rejected
 
 

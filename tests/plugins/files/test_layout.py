@@ -134,7 +134,7 @@ async def test_rejected_rows_suggest_an_option(tmp_path: Path, text: str, hints:
 
 async def test_amounts_with_a_comma_suggest_their_type(tmp_path: Path) -> None:
     path = tmp_path / "x.csv"
-    path.write_text("de;us;plain;list;mixed\n1.234,56;-1,200.00;1.50;1,2;1,50\n-11,00;3.10;2.50;3,14;1.50\n")
+    path.write_text("de;us;plain;list;mixed\n+1.234,56;-1,200.00;1.50;1,2,3;1,50\n-11,00;+3.10;2.50;3,14;1.50\n")
     first = await read_file(path)
     assert first.hints == {"types": {"de": "decimal(18,2)", "us": "decimal(18,2)"}}
 
@@ -197,8 +197,10 @@ async def test_a_merged_header_below_a_title_is_found(tmp_path: Path) -> None:
     rows = [["Sales"], *GROUPS, ["Total", 1, 2, 3, 4], [], ["Source: us"]]
     path = write_sheet(tmp_path / "x.xlsx", rows, "A1:E1 A2:A3 B2:C2 D2:E2")
     first = await read_file(path, "Sheet")
-    assert first.notes[0].startswith("header: rows 2 to 3")
-    assert [record["Region"] for record in first.records] == ["North", "Total", "Source: us"]
+    assert "seems to end with a row of totals" in first.error
+    whole = await read_file(path, "Sheet", skip_footer=0)
+    assert whole.notes[0].startswith("header: rows 2 to 3")
+    assert [record["Region"] for record in whole.records] == ["North", "Total", "Source: us"]
     assert first.hints == {"skip_footer": {"Sheet": 2}}
     assert (await read_file(path, "Sheet", **first.hints)).records == GROUPED
 
@@ -216,7 +218,7 @@ async def test_a_header_of_two_rows_is_a_doubt_until_it_is_named(tmp_path: Path,
 
 @pytest.mark.slow
 async def test_merged_cells_among_the_data_are_no_header(tmp_path: Path) -> None:
-    rows: list[Any] = [["team", "name", "goals"], ["red", "Ada", None], [None, "Bob", 2], ["Total", None, 2]]
+    rows: list[Any] = [["team", "name", "goals"], ["red", "Ada", None], [None, "Bob", 2], ["blue", None, 2]]
     outcome = await read_file(write_sheet(tmp_path / "x.xlsx", rows, "A2:A3"), sheet="")
     assert outcome == Outcome([dict(zip(rows[0], row, strict=True)) for row in rows[1:]])
 

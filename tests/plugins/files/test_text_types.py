@@ -91,18 +91,23 @@ async def test_real_files_arrive_as_duckdb_reads_them(tmp_path: Path, name: str)
 @pytest.mark.costly
 @pytest.mark.parametrize("repeats", [1, 10_000])
 async def test_markers_become_null_except_in_text_columns(tmp_path: Path, repeats: int) -> None:
-    copy = await copy_csv(tmp_path, "n,price,land\n" + "1,1.50,DE\nNA,NA,NA\n,,\n" * repeats, {"price": "text"})
-    expected = [[1, "1.50", "DE"], [None, "NA", "NA"], [None, "", ""]]
+    copy = await copy_csv(tmp_path, "n,price,land\n" + "1,1.50,DE\nNA,NA,NA\n,,x\n2,,\n" * repeats, {"price": "text"})
+    expected = [[1, "1.50", "DE"], [None, "NA", "NA"], [None, "", "x"], [2, "", ""]]
     assert [list(row.values()) for row in copy.rows] == expected * repeats
     assert copy.changed == {f"columns that are not text: {NA_WARNING}": repeats}
 
 
 async def test_markers_become_null_in_documents(tmp_path: Path) -> None:
-    (tmp_path / "x.csv").write_text("n,land\n1,DE\nNA,NA\n,\n")
+    (tmp_path / "x.csv").write_text("n,land\n1,DE\nNA,NA\n,x\n2,\n")
     [batch] = await collect_batches(tmp_path)
     encoder = DocumentEncoder(batch.schema, batch.records, {})
     documents = [bson.decode(encoder.encode_record(record)) for record in batch.records]
-    assert documents == [{"n": 1, "land": "DE"}, {"n": None, "land": "NA"}, {"n": None, "land": ""}]
+    assert documents == [
+        {"n": 1, "land": "DE"},
+        {"n": None, "land": "NA"},
+        {"n": None, "land": "x"},
+        {"n": 2, "land": ""},
+    ]
     assert encoder.changed == {("columns that are not text", NA_WARNING): 1}
 
 

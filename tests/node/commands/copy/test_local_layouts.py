@@ -1,0 +1,76 @@
+"""A copy of CSV files goes on as it has begun: it remembers their layouts, and keeps its text columns and names."""
+
+import json
+import shutil
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from tests.node.commands.copy.conftest import locate_state, read_result
+from tests.plugins.databases import query_file
+
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
+HEADER = "id;price;count;day\n"
+BUSY_DAY = f"{HEADER}1;12,50;1.200;31/01/2024\n"
+QUIET_DAY = f"{HEADER}2;7;3.000;01/02/2024\n"
+
+
+def read_copy(columns="count, CAST(day AS text)"):
+    return query_file(Path("out.duckdb"), f"SELECT {columns} FROM sales ORDER BY id")
+
+
+@pytest.mark.parametrize("options", [(), ("--key", "id"), ("--incremental", "id")])
+def test_a_quiet_day_is_read_like_the_others(options):
+    for text in (BUSY_DAY, QUIET_DAY, QUIET_DAY):
+        Path("sales.csv").write_text(text)
+        read_result("sales.csv", "out.duckdb", *options)
+        shutil.rmtree(locate_state())
+    assert read_copy()[-1] == (3000, "2024-02-01")
+
+
+def test_a_single_file_is_remembered_too():
+    for text in (BUSY_DAY, QUIET_DAY):
+        Path("sales.csv").write_text(text)
+        read_result("sales.csv", "out.parquet")
+    assert duckdb.sql("SELECT count, CAST(day AS text) FROM 'out.parquet'").fetchall() == [(3000, "2024-02-01")]
+
+
+def test_a_text_column_keeps_getting_the_text_as_written():
+    Path("sales.csv").write_text(f"{HEADER}1;free;5;soon\n")
+    read_result("sales.csv", "out.duckdb", "--key", "id")
+    Path("sales.csv").write_text(f"{HEADER}2;12,50;1.200;31.01.2024\n")
+    read_result("sales.csv", "out.duckdb", "--key", "id")
+    assert read_copy("price, count, day")[1] == ("12,50", 1200, "31.01.2024")
+
+
+def test_a_transform_gets_the_text_as_written():
+    Path("sales.csv").write_text(BUSY_DAY)
+    read_result("sales.csv", "out.duckdb", "--where", "price = '12,50'")
+    assert read_copy("price, count") == [("12,50", 1200)]
+
+
+def test_misread_numbers_stop_the_run_until_a_refresh():
+    Path("sales.csv").write_text(QUIET_DAY)
+    read_result("sales.csv", "out.duckdb", "--key", "id")
+    Path("sales.csv").write_text(QUIET_DAY + BUSY_DAY.removeprefix(HEADER))
+    assert "misread-numbers" in read_result("sales.csv", "out.duckdb", "--key", "id", code=1).error.message
+    assert read_copy("count") == [(3,)]
+    read_result("sales.csv", "out.duckdb", "--key", "id", "--full-refresh", "--yes")
+    read_result("sales.csv", "out.duckdb", "--key", "id")
+    assert read_copy("count") == [(1200,), (3000,)]
+
+
+@pytest.mark.parametrize("sink", ["out.duckdb", "out/"])
+@pytest.mark.parametrize(("first", "second", "name"), [("1,a", "2, b", " city"), ("1, a", "2,b", "city")])
+def test_a_copy_keeps_its_names(sink, first, second, name):
+    options = ("--format", "jsonl") if sink == "out/" else ()
+    for line in (first, second):
+        Path("sales.csv").write_text(f"id, city\n{line}\n")
+        read_result("sales.csv", sink, *options)
+    if options:
+        [file] = Path("out").rglob("[!_.]*.jsonl")
+        assert list(json.loads(file.read_text())) == ["id", name]
+    else:
+        assert [row[0] for row in query_file(Path("out.duckdb"), "DESCRIBE sales")] == ["id", name]
