@@ -104,6 +104,8 @@ class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. The sink stores null for a "zero date", or for a "decimal" that is not finite, and says so."""
     binary_json_columns: tuple[str, ...] = ()
     """Internal. These columns store JSON parsed, so they keep only the last value of a repeated key."""
+    escapes_formulas: bool = False
+    """Internal. The sink escapes formulas, and `read_copy` removes the apostrophe before each, whoever has put it."""
     repair_obstacle: str = ""
     repeats_rows: bool = False
     """Internal. Each run appends all rows again, so equal rows are not duplicates. The node sets it."""

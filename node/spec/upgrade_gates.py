@@ -22,6 +22,8 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
         store = table.get("s3")
         if isinstance(store, dict) and "addressing_style" in store:
             require_protocol(10, f"{pointer}/s3/addressing_style", context(), problems)
+    if any(sink.get("plugin") == "csv" and "exact" in sink for sink in spec.sink):
+        require_protocol(10, "/sink/exact", context(), problems)
     if any(sink.get("plugin") == WEBHOOK_PLUGIN and isinstance(sink.get("url"), dict) for sink in spec.sink):
         require_protocol(10, "/sink/url", context(), problems)
     if spec.targets is not None:

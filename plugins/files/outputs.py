@@ -5,12 +5,16 @@ import json
 import re
 from pathlib import Path
 
+from plugins.files.stores.inputs import COMPRESSORS
 from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.scope_list import SCOPES_FOLDER
 from plugins.shared.tables.scopes import is_shared_owner
 
-__all__ = ["MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_table_of_targets", "locate_parts", "remove_work_folders"]
+__all__ = [
+    "MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_compressed_output", "is_table_of_targets", "locate_parts",
+    "remove_work_folders",
+]  # fmt: skip
 
 NO_PARTS = "no-parts"
 """The code of the error for a manifest without files, which an empty table of JSON Lines has."""
@@ -20,6 +24,12 @@ _WORK_PATH = re.compile(rf"/\.(?P<name>[^/]+){re.escape(WORK_SUFFIX)}/\.?data\.[
 def remove_work_folders(text: str) -> str:
     """Replace each path at which `collect copy` builds a single file by the path of that file."""
     return _WORK_PATH.sub(r"/\g<name>", text)
+
+
+def is_compressed_output(path: str) -> bool:
+    """Check whether the single file at a sink's `path` is compressed, by the sink or when `collect copy` moves it."""
+    steps = path.replace(":", "/", 1)  # a work folder may follow the name of the root directly
+    return remove_work_folders(steps).lower().endswith(tuple(COMPRESSORS))
 
 
 def locate_parts(file: Path) -> Path:

@@ -28,6 +28,7 @@ NEW_FEATURES = [
     NewFeature("/source/s3/addressing_style", {"source": PATH_STYLE}),
     NewFeature("/sink/s3/addressing_style", {"sink": PATH_STYLE}),
     NewFeature("/sink/url", {"sink": {"plugin": "http", "url": {"secret": URL_SECRET}}}),
+    NewFeature("/sink/exact", {"sink": {"plugin": "csv", "path": "exact.csv", "exact": True}}),
     NewFeature("/expect/dismiss", {"expect": {"dismiss": "missing-pages"}}),
     NewFeature("/targets/version", LIST | {"targets": ITEMS | {"version": "id"}}),
     NewFeature("/targets/max_failed", LIST | {"targets": ITEMS | {"max_failed": 1}}),

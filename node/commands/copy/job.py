@@ -536,6 +536,8 @@ def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool,
     """
     if not continues:
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
+        if sink["plugin"] == "csv":  # the sink would take the spool for a file that people open in a spreadsheet
+            sink["exact"] = True
     elif not get_traits(sink).is_streamable:
         reason = "from a queue" if is_queue else "with --incremental"
         raise UsageError(f"{reason}, standard output takes only JSON Lines; leave out --format")

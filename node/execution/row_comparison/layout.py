@@ -11,6 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from collect_node._data import arrow, types
+from collect_node._data.formulas import ESCAPE, unescape_formula
 from collect_node._plugin.changes import CHANGE_FIELDS
 from collect_node._plugin.context import SITE
 from collect_node._plugin.copies import RowSelection, StoredCopy
@@ -40,7 +41,9 @@ class RowLayout:
 
     def __init__(self, first: Batch, copy: StoredCopy, key: Sequence[str], ignored: Collection[str]) -> None:
         self._copy = copy
-        self._fold = str.lower if copy.ignores_case else str
+        self._fold: Callable[[str], str] = str.lower if copy.ignores_case else str
+        if copy.escapes_formulas:
+            self._fold = unescape_formula
 
         # The copy has neither columns nor only text, so each value has its own type, as in JSON or MongoDB.
         self._is_dynamic = not copy.has_columns and copy.null_text is None
@@ -153,6 +156,8 @@ class RowLayout:
                 values = self._adapt_bson(values, is_source=is_source, is_key=index < self.key_count)
             if is_source:
                 values = self._convert_zones(comparer.name, values)
+            if is_source and self._copy.escapes_formulas:
+                values = _unescape_formulas(values)
             columns += comparer.convert_column(values, is_source=is_source)
 
         # The last comparer gets all unknown fields of a row, as one object.
@@ -242,6 +247,17 @@ class RowLayout:
             if (above is not None and high <= above) or (up_to is not None and low > up_to):
                 return rows.slice(0, 0)
         return rows.filter(pa.array(map(is_selected, map(_to_integer, self.comparers[0].list_json_values(pair)))))
+
+
+def _unescape_formulas(values: "pa.ChunkedArray | list[Any]") -> "pa.ChunkedArray | list[Any]":
+    """Treat the texts of the source as the sink treats those that it reads back. A source may have `'=A1` too."""
+    if isinstance(values, list):
+        return [unescape_formula(value) if type(value) is str else value for value in values]
+    if arrow.from_arrow_type(values.type).kind != "text":
+        return values
+    if not pc.any(pc.starts_with(values.cast(pa.large_string()), ESCAPE)).as_py():
+        return values
+    return _unescape_formulas(values.to_pylist())
 
 
 def _map_values(value: Any, convert: Callable[[Any], Any]) -> Any:

@@ -13,9 +13,11 @@ objects are written as JSON. A decimal has the scale of its column, and no expon
 
 import contextlib
 import csv
+import functools
 import io
 import itertools
 import shutil
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import IO, Annotated, Any, Literal, cast
@@ -24,6 +26,7 @@ import msgspec
 
 from collect_node._data import types
 from collect_node._data.exact_json import FLOAT_DIGITS, to_text
+from collect_node._data.formulas import ESCAPE, is_formula, unescape_formula
 from collect_node._data.values import convert_value
 from collect_node._plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node._plugin.evolution import MAX_FIELDS
@@ -43,6 +46,7 @@ from collect_node.plugin import (
 )
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import MAX_FIELD_CHARS, CsvReader
+from plugins.files.outputs import is_compressed_output
 from plugins.files.reading.casts import build_declared_cast, declare_fields
 from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
@@ -51,8 +55,9 @@ from plugins.files.reading.source import FileSource
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.store import NewFile
 from plugins.files.writing.commits import hash_columns
+from plugins.files.writing.escaping import EscapedFile, FormulaEscaper
 from plugins.files.writing.parts import PartWriter
-from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
+from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions, split_sink_path
 from plugins.shared.records.formats import STANDARD, compile_layout
 
 MIN_SCAN_BYTES = 1 << 23
@@ -143,6 +148,7 @@ def _contains_any_char(input_file: InputFile, chars: Sequence[bytes]) -> bool:
 
 
 _SCALAR_TYPES = frozenset({str, int, float})
+_ESCAPED = "a text that a spreadsheet would run got a leading apostrophe; to keep it as it is, set sink.exact to true"
 
 
 class CsvSinkOptions(FileSinkOptions, kw_only=True):
@@ -155,6 +161,14 @@ class CsvSinkOptions(FileSinkOptions, kw_only=True):
     ] = []
     delimiter: Annotated[str, about("The character between two fields.", ";")] = ","
     null: Annotated[str, about("The text for null and for missing fields.", "NA")] = ""
+    exact: Annotated[
+        bool,
+        about(
+            "Write every text as it is. By default, a text that a spreadsheet would run gets a leading apostrophe "
+            "in a single uncompressed file and in an export.",
+            True,
+        ),
+    ] = False
     format = "csv"
 
     def __post_init__(self) -> None:
@@ -169,16 +183,48 @@ class CsvSink(FileSink[CsvSinkOptions]):
     """A folder of CSV files, or a single file."""
 
     defining_options = FileSink.defining_options | {"columns", "delimiter", "null"}
+    operational_options = FileSink.operational_options | {"exact"}  # the parts are exact either way
     format = "csv"
     _is_provisional = False
     """The columns are those of an announcement, so the first records may still add some."""
     _decimals: Sequence[Field] = ()
     """The fields that the current batch declares as decimals. Their JSON form may be a float, which has no scale."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._formulas = Counter[str]()
+        """For each column, the formulas in the batch that was encoded last."""
+        self._checked_names = set[str]()
+
+    @functools.cached_property
+    def _escapes_formulas(self) -> bool:
+        """Whether the result is a file that people open in a spreadsheet."""
+        path = self.options.path
+        is_single_file = bool(split_sink_path(path, self.format)[1])
+        return is_single_file and not (self.options.exact or is_compressed_output(path))
+
+    @functools.cached_property
+    def _escaper(self) -> FormulaEscaper:
+        return FormulaEscaper(self.options.delimiter)
+
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
         self.columns = list(self.options.columns) or self.columns
         return checkpoint
+
+    async def write(self, batch: Batch) -> None:
+        self._formulas.clear()
+        await super().write(batch)
+        if self._escapes_formulas:
+            self._report_formulas()
+
+    def _report_formulas(self) -> None:
+        """Count the formulas of the last batch as changed. The name of a column counts once in a shard."""
+        for name, count in self._formulas.items():
+            self.context.count_changed_values(name, _ESCAPED, count)
+        if count := sum(map(is_formula, set(self.columns) - self._checked_names)):
+            self.context.count_changed_values("the header", _ESCAPED, count)
+        self._checked_names.update(self.columns)
 
     def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None:  # noqa: ARG002 -- a hook
         self.columns = list(self.options.columns) or self._unify_columns(list(map(self._choose_columns, first_batches)))
@@ -233,7 +279,15 @@ class CsvSink(FileSink[CsvSinkOptions]):
         native_types = _SCALAR_TYPES if null else _SCALAR_TYPES | {type(None)}  # Python writes None as ""
         if not native_types.issuperset(map(type, itertools.chain.from_iterable(rows))):
             rows = [[_format_cell(value, null) for value in row] for row in rows]
-        return self._encode_rows(rows)
+        encoded = self._encode_rows(rows)
+        if self._escapes_formulas:
+            self._count_formulas(rows, encoded)
+        return encoded
+
+    def _count_formulas(self, rows: list[list[Any]], encoded: bytes) -> None:
+        if formulas := set(self._escaper.find_formulas(encoded).values()):
+            for row in itertools.filterfalse(formulas.isdisjoint, rows):
+                self._formulas.update(name for name, cell in zip(self.columns, row, strict=True) if cell in formulas)
 
     def _ensure_part(self, folder: str) -> PartWriter:
         part = self._parts.get(folder)
@@ -263,6 +317,11 @@ class CsvSink(FileSink[CsvSinkOptions]):
                     while chunk := list(itertools.islice(rows, 2000)):
                         file.write(self._encode_rows(chunk))
 
+    def _join_single_file(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
+        if self._escapes_formulas:
+            file = EscapedFile(file, self.options.delimiter)
+        self._join_parts(parts, file, columns)
+
     def _filter_erased_records(self, erasure: Erasure, name: str, remainder: PartWriter | None) -> int:
         matched = 0
         csv.field_size_limit(MAX_FIELD_CHARS)
@@ -283,7 +342,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         return matched
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
-        return msgspec.structs.replace(await super().describe_copy(copy), null_text=self.options.null)
+        stored = await super().describe_copy(copy)
+        return msgspec.structs.replace(stored, null_text=self.options.null, escapes_formulas=self._escapes_formulas)
 
     def _read_schema(self, file: IO[bytes]) -> Schema:
         return Schema(tuple(Field(name, Type("text")) for name in next(self._parse_rows(file), [])))
@@ -305,7 +365,8 @@ class CsvSink(FileSink[CsvSinkOptions]):
         csv.field_size_limit(MAX_FIELD_CHARS)
         with io.TextIOWrapper(file, "utf-8", newline="") as text:
             try:
-                yield from filter(None, csv.reader(text, delimiter=self.options.delimiter))
+                rows = filter(None, csv.reader(text, delimiter=self.options.delimiter))
+                yield from map(_unescape_row, rows) if self._escapes_formulas else rows
             except csv.Error as error:
                 raise ValueError(error) from None
 
@@ -322,6 +383,10 @@ class CsvSink(FileSink[CsvSinkOptions]):
         text = io.StringIO()
         csv.writer(text, delimiter=self.options.delimiter, lineterminator="\n", quoting=quoting).writerows(rows)
         return text.getvalue()
+
+
+def _unescape_row(row: list[str]) -> list[str]:
+    return list(map(unescape_formula, row)) if ESCAPE in "".join(row) else row
 
 
 def _format_decimal(value: Any, declared: Type) -> Any:

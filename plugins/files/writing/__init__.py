@@ -7,6 +7,7 @@
     log         the publish log: the published runs and their files
     manifest    encodes the list of files for other programs, and the pages with older runs
     merging     merges small parts
+    escaping    escapes the formulas in a single CSV file, and in an export
     folder      changes the log, and makes the folder show it
     publishing  adds a run to the log
     guests      lets other tasks append to the folder

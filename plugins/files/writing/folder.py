@@ -46,6 +46,7 @@ class OutputFolder:
     """The folder of a sink, and the functions of its format.
 
     `single_file`: the name of the one output file in `parent_store`; "" if the folder is the result.
+    `join_parts` writes a part from other parts, and `join_single_file` writes that file.
     """
 
     store: FileStore
@@ -53,6 +54,7 @@ class OutputFolder:
     single_file: str
     task: str
     join_parts: JoinParts
+    join_single_file: JoinParts
     unify_columns: Callable[[list[list[str]]], list[str]]
     _doubts_single_file: bool = False
     """This node may have replaced the single file with that of an older version."""
@@ -170,7 +172,7 @@ class OutputFolder:
         columns = self.unify_columns([run.columns for run in runs])
         name = f".{self.single_file}.{log.sequence}.{secrets.token_hex(8)}.tmp"
         with self.parent_store.create_file(name) as file, _compress_file(file, self.single_file) as packed:
-            self.join_parts(parts, packed, columns)
+            self.join_single_file(parts, packed, columns)
         return name
 
     def _apply_version(

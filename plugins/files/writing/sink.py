@@ -492,6 +492,10 @@ class FileSink(
             with self._store.open_file(name) as part:
                 shutil.copyfileobj(part, file, COPY_BYTES)
 
+    def _join_single_file(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
+        """Write the single output file. The arguments are those of `_join_parts`."""
+        self._join_parts(parts, file, columns)
+
     def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None:
         """Prepare to encode the rows of many tasks. It takes the place of `open`.
 
@@ -950,6 +954,7 @@ class FileSink(
             single_file=self._single_file,
             task=task,
             join_parts=self._join_parts,
+            join_single_file=self._join_single_file,
             unify_columns=unify_columns,
         )
 
