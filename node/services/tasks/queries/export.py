@@ -1,5 +1,6 @@
 """Streams the published rows of a task as bytes. A node that has the sink's folder reads them in chunks."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated
@@ -28,6 +29,8 @@ from node.services.tasks.queries.site_summaries import build_site_refusal
 from node.services.tasks.storage.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
 from plugins.catalog.registry import Registry
+from plugins.files.outputs import is_compressed_output
+from plugins.files.writing.escaping import FormulaEscaper
 from plugins.no_source import NO_ROWS
 from state.facts import StreamPlan
 
@@ -154,9 +157,23 @@ async def stream_export(
 
     # The paths of an isolated task lie in the folders of its tenant.
     tenant = placement.task.tenant if placement.task.spec.get("isolated") else None
+    escaper = _create_escaper(sink, output.example if output else "")
     piece = ExportPiece(b"", next=(0, 0))
     while piece.next is not None:
         call = ReadExportPiece(sink["path"], sink["plugin"], piece.next, piece.seen, tenant)
         piece = await fetch_piece(nodes[0], call)
-        if piece.data:
-            yield piece.data
+        data = await asyncio.to_thread(escaper.feed, piece.data) if escaper else piece.data
+        if data:
+            yield data
+    if escaper and (rest := escaper.finish()):
+        yield rest
+
+
+def _create_escaper(sink: PluginTable, file: str) -> FormulaEscaper | None:
+    """Return what escapes the formulas in the export of a sink; None if its bytes are sent as they are.
+
+    `file`: the path of a typical file of the sink.
+    """
+    if sink["plugin"] != "csv" or sink.get("exact") or is_compressed_output(file):
+        return None
+    return FormulaEscaper(sink.get("delimiter", ","))

@@ -1,5 +1,6 @@
 """An export is one complete result as a single file, or it fails."""
 
+import gzip
 import hashlib
 import json
 from collections.abc import Callable
@@ -14,7 +15,9 @@ from node.base.problems import Refused
 from node.execution.host.roots import FolderRoots
 from node.services.tasks.queries.export import Exporter, ReadExportPiece, stream_export
 from plugins.catalog.registry import Registry
+from plugins.files.formats.csv import CsvSink
 from plugins.files.writing.export import PIECE_BYTES
+from tests.plugins.files.folder_tasks import Task
 
 REGISTRY = Registry.from_entry_points()
 
@@ -33,10 +36,10 @@ def publish_parts(folder: Path, *runs: str) -> None:
 def do_nothing(_pieces: int) -> None: ...
 
 
-async def export_folder(root: Path, meanwhile: Callable[[int], None] = do_nothing, *, plugin: str = "jsonl") -> bytes:
-    """`meanwhile(n)` is called after the n-th piece."""
+async def export_folder(root: Path, meanwhile: Callable[[int], None] = do_nothing, **options: Any) -> bytes:
+    """`meanwhile(n)` is called after the n-th piece. `options`: those of the sink."""
     exporter = Exporter(REGISTRY, FolderRoots({"default": root}))
-    task = SimpleNamespace(spec={"sink": [{"plugin": plugin, "path": "out"}]}, streams=[], changes=None)
+    task = SimpleNamespace(spec={"sink": [{"plugin": "jsonl", "path": "out"} | options]}, streams=[], changes=None)
     placement: Any = SimpleNamespace(task=task, sink_nodes=[], nodes=[SimpleNamespace(id="a", eligible=True)])
 
     async def ask(_node: str, call: ReadExportPiece) -> ExportPiece:
@@ -116,20 +119,44 @@ async def test_a_manifest_that_was_replaced_is_read_again(out: Path) -> None:
     assert (await exporter.read_piece(question)).data[:1] == b"b"
 
 
-async def export_csv(base: Path, *parts: str) -> str:
+async def export_csv(base: Path, *parts: str, **options: Any) -> str:
     folder = base / "out"
     folder.mkdir()
     files = [{"file": f"{number}.csv"} for number in range(len(parts))]
     (folder / "_manifest.json").write_text(json.dumps({"parts": files}))
     for number, text in enumerate(parts):
         (folder / f"{number}.csv").write_text(text)
-    return (await export_folder(base, plugin="csv")).decode()
+    return (await export_folder(base, plugin="csv", **options)).decode()
 
 
 async def test_csv_parts_become_one_file_with_one_header(tmp_path: Path) -> None:
     """The names of the columns hold a line end and quotes."""
     header = '"a\nb","q""\n"\n'
     assert await export_csv(tmp_path, header + "1,2\n", header, header + "3,4\n") == header + "1,2\n3,4\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [({}, "'=a;b\n'=A1;-5\n@ada;'+SUM(1,2)\n"), ({"exact": True}, "=a;b\n=A1;-5\n@ada;+SUM(1,2)\n")],
+)
+async def test_an_export_escapes_formulas(tmp_path: Path, options: dict[str, Any], expected: str) -> None:
+    parts = "=a;b\n=A1;-5\n", "=a;b\n@ada;+SUM(1,2)\n"
+    assert await export_csv(tmp_path, *parts, delimiter=";", **options) == expected
+
+
+async def test_a_formula_is_escaped_across_two_pieces(tmp_path: Path) -> None:
+    start = "a\n" + "x" * (PIECE_BYTES - 6) + "\n"
+    assert await export_csv(tmp_path, start + "+SUM(A1)") == start + "'+SUM(A1)"
+
+
+@pytest.mark.parametrize(("path", "apostrophe"), [("out.csv", b"'"), ("out.csv.gz", b""), ("out.gz", b"'")])
+async def test_only_compressed_bytes_are_exported_as_they_are(tmp_path: Path, path: str, apostrophe: bytes) -> None:
+    """The last path names a folder."""
+    task = Task(tmp_path, CsvSink, path=path)
+    await task.write_shard(1, "0", [{"note": "=A1"}])
+    await task.publish(1)
+    data = await export_folder(tmp_path, plugin="csv", path=path)
+    assert (data if apostrophe else gzip.decompress(data)) == b"note\n" + apostrophe + b"=A1\n"
 
 
 async def test_csv_parts_with_different_columns_are_refused(tmp_path: Path) -> None:
