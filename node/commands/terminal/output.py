@@ -13,6 +13,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from collect_node._data.formulas import escape_formula
 from node.commands.terminal.failures import format_json, sanitize_text
 
 T = TypeVar("T")
@@ -71,15 +72,18 @@ def print_items(items: list[T], build_row: Callable[[T], Mapping[str, Any]], for
     print_result(items, [build_row(item) for item in items], form)
 
 
-def print_result(answer: Any, rows: Sequence[Mapping[str, Any]], form: OutputFormat) -> None:
-    """Print `rows` as table or csv, or `answer` as json or jsonl. All rows have the same keys: the columns."""
+def print_result(answer: Any, rows: Sequence[Mapping[str, Any]], form: OutputFormat, *, exact: bool = False) -> None:
+    """Print `rows` as table or csv, or `answer` as json or jsonl. All rows have the same keys: the columns.
+
+    `exact`: see `format_csv`.
+    """
     if form == "json":
         print(msgspec.json.format(msgspec.json.encode(answer), indent=2).decode())
     elif form == "jsonl":
         for item in answer if isinstance(answer, list) else [answer]:
             print(format_json(item))
     elif form == "csv":
-        text = format_csv(rows)
+        text = format_csv(rows, exact=exact)
         print("\n".join(map(sanitize_text, text.split("\n"))) if sys.stdout.isatty() else text, end="")
     else:
         print(format_table(rows, colour=should_use_colour()))
@@ -148,13 +152,18 @@ def _format_changed_value(value: Any) -> str:
     return "(default)" if value is None else format_json(value)
 
 
-def format_csv(rows: Sequence[Mapping[str, Any]]) -> str:
+def format_csv(rows: Sequence[Mapping[str, Any]], *, exact: bool = False) -> str:
+    """Format rows below a header. `exact`: they are data for a program, so formulas are not escaped."""
     if not rows:
         return ""
+
+    def encode(value: Any) -> Any:
+        return escape_formula(value) if isinstance(value, str) and not exact else _encode_nested(value)
+
     file = io.StringIO()
     writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
-    writer.writeheader()
-    writer.writerows({name: _encode_nested(value) for name, value in row.items()} for row in rows)
+    writer.writerow({name: encode(name) for name in rows[0]})
+    writer.writerows({name: encode(value) for name, value in row.items()} for row in rows)
     return file.getvalue()
 
 

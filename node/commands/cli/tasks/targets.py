@@ -36,7 +36,7 @@ def show_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoin
 def show_failed_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
     page = call_mesh(endpoint, lambda client: _fetch_all_targets(client, ref, tenant, "failed"))
     entries = [target.entry for target in page.items]
-    print_result(entries, entries, "csv" if output == "table" else output)
+    print_result(entries, entries, "csv" if output == "table" else output, exact=True)
 
 
 async def _fetch_all_targets(

@@ -92,7 +92,7 @@ def try_task(
     if output == "table":
         _print_sample(result)
     else:
-        print_result(result, result.records, output)
+        print_result(result, result.records, output, exact=True)
     return OK if result.records and not any(stream.error for stream in result.streams) else FAILED
 
 

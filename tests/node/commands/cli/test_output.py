@@ -1,7 +1,11 @@
 """Tables, facts and csv."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from node.commands.cli.session import DEFAULT_ENDPOINT
+from node.commands.cli.tasks import targets
 from node.commands.terminal.output import format_changes, format_csv, format_pairs, format_table, print_result
 
 ROWS = [
@@ -56,6 +60,21 @@ def test_facts_leave_out_what_is_not_known() -> None:
 
 def test_csv_values_are_not_formatted() -> None:
     assert format_csv([{"a": 1000, "b": ["x"], "c": None}]) == 'a,b,c\n1000,"[""x""]",\n'
+
+
+def test_a_listing_escapes_formulas_unless_it_is_data(capsys: pytest.CaptureFixture[str]) -> None:
+    rows = [{"=a": "=A1", "b": -5, "c": "- see above"}]
+    print_result(rows, rows, "csv")
+    assert capsys.readouterr().out == "'=a,b,c\n'=A1,-5,- see above\n"
+    print_result(rows, rows, "csv", exact=True)
+    assert capsys.readouterr().out == "=a,b,c\n=A1,-5,- see above\n"
+
+
+def test_failed_targets_are_listed_exactly(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    page = SimpleNamespace(items=[SimpleNamespace(entry={"id": "=A1"})])
+    monkeypatch.setattr(targets, "call_mesh", lambda *_: page)
+    targets.show_failed_targets("prices", None, "csv", DEFAULT_ENDPOINT)
+    assert capsys.readouterr().out == "id\n=A1\n"
 
 
 def test_json_forms_print_the_answer(capsys: pytest.CaptureFixture[str]) -> None:
