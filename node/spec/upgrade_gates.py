@@ -11,6 +11,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from gossip.versions import OLDEST_PROTOCOL
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
+from plugins.catalog.traits import get_traits
 from plugins.shared.options.url_masks import WEBHOOK_PLUGIN
 
 
@@ -22,7 +23,7 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
         store = table.get("s3")
         if isinstance(store, dict) and "addressing_style" in store:
             require_protocol(10, f"{pointer}/s3/addressing_style", context(), problems)
-    if any(sink.get("plugin") == "csv" and "exact" in sink for sink in spec.sink):
+    if any(get_traits(sink).escapes_formulas and "exact" in sink for sink in spec.sink):
         require_protocol(10, "/sink/exact", context(), problems)
     if any(sink.get("plugin") == WEBHOOK_PLUGIN and isinstance(sink.get("url"), dict) for sink in spec.sink):
         require_protocol(10, "/sink/url", context(), problems)

@@ -25,6 +25,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         stores_documents: The sink takes typed values, but has no columns whose types it would infer.
         is_file: It is a format of plain files.
         is_streamable: Its files can be printed one after the other, and still form a valid whole.
+        escapes_formulas: The sink escapes the formulas in a single file, unless its option `exact` is set.
         has_sheets: One file holds several tables, of which the option `sheet` chooses one.
         is_lake: It is a format of tables that are folders.
         path_escape: The character that begins an escape in the folder name of a stream.
@@ -57,6 +58,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     stores_documents: bool = False
     is_file: bool = False
     is_streamable: bool = False
+    escapes_formulas: bool = False
     has_sheets: bool = False
     is_lake: bool = False
     path_escape: str = "%"
@@ -91,7 +93,8 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "mysql-changes": PluginTraits(has_safe_errors=True),
         "mongodb": PluginTraits(discovers_views=True, stores_documents=True),
         "kafka": PluginTraits(stores_documents=True),
-        **dict.fromkeys(("avro", "csv", "json", "lines"), PluginTraits(is_file=True)),
+        **dict.fromkeys(("avro", "json", "lines"), PluginTraits(is_file=True)),
+        "csv": PluginTraits(is_file=True, escapes_formulas=True),
         "xml": PluginTraits(is_file=True),
         "jsonl": PluginTraits(is_file=True, is_streamable=True),
         "excel": PluginTraits(is_file=True, has_sheets=True),

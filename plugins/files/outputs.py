@@ -1,4 +1,4 @@
-"""What `collect copy` must know about the output of a file sink: to read it back, and to hand it to a node."""
+"""What commands must know about the output of a file sink: to read it back, export it, and hand it to a node."""
 
 import contextlib
 import json
@@ -7,13 +7,14 @@ from pathlib import Path
 
 from plugins.files.stores.inputs import COMPRESSORS
 from plugins.files.writing.commits import OWNER_FILE, WORK_SUFFIX
+from plugins.files.writing.escaping import FormulaEscaper
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.scope_list import SCOPES_FOLDER
 from plugins.shared.tables.scopes import is_shared_owner
 
 __all__ = [
-    "MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "is_compressed_output", "is_table_of_targets", "locate_parts",
-    "remove_work_folders",
+    "MANIFEST_FILE", "NO_PARTS", "WORK_SUFFIX", "FormulaEscaper", "is_compressed_output", "is_table_of_targets",
+    "locate_parts", "remove_work_folders",
 ]  # fmt: skip
 
 NO_PARTS = "no-parts"

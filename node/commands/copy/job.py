@@ -536,7 +536,7 @@ def _redirect_output(table: Table, sink: Table, spool: Path, *, continues: bool,
     """
     if not continues:
         sink["path"] = files.to_node_path(spool / f"data.{sink['plugin']}")
-        if sink["plugin"] == "csv":  # the sink would take the spool for a file that people open in a spreadsheet
+        if get_traits(sink).escapes_formulas:  # it would take the spool for a file that people open in a spreadsheet
             sink["exact"] = True
     elif not get_traits(sink).is_streamable:
         reason = "from a queue" if is_queue else "with --incremental"

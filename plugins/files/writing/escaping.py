@@ -43,7 +43,7 @@ class FormulaEscaper:
         """Map each formula in whole records, as it is spelled there, to its text."""
         if not self._may_have_formulas(data):
             return {}
-        texts = {cell: _unquote(cell) for cell in set(self._cells.findall(_decode(data)))}
+        texts = {cell: _unquote_cell(cell) for cell in set(self._cells.findall(_decode_records(data)))}
         return {cell: text for cell, text in texts.items() if is_formula(text)}
 
     def _escape_records(self, data: bytes) -> bytes:
@@ -54,7 +54,7 @@ class FormulaEscaper:
         def escape(match: re.Match[str]) -> str:
             return match[0][0] + self._escape_cell(match[1]) if match[1] in formulas else match[0]
 
-        return self._cells.sub(escape, _decode(data))[1:].encode("utf-8", "surrogateescape")
+        return self._cells.sub(escape, _decode_records(data))[1:].encode("utf-8", "surrogateescape")
 
     def feed(self, data: bytes | bytearray) -> bytes:
         """Take the next bytes of a file, cut anywhere, and return the records that they complete, escaped."""
@@ -115,10 +115,10 @@ def _find_last_record_end(data: bytes | bytearray, *, ends_in_quotes: bool) -> i
     return 0
 
 
-def _decode(data: bytes) -> str:
+def _decode_records(data: bytes) -> str:
     """Return records as text, after a line end, so that the first cell begins as the others do."""
     return "\n" + data.decode("utf-8", "surrogateescape")
 
 
-def _unquote(cell: str) -> str:
+def _unquote_cell(cell: str) -> str:
     return cell[1:-1].replace('""', '"') if cell.startswith('"') else cell

@@ -29,8 +29,8 @@ from node.services.tasks.queries.site_summaries import build_site_refusal
 from node.services.tasks.storage.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
 from plugins.catalog.registry import Registry
-from plugins.files.outputs import is_compressed_output
-from plugins.files.writing.escaping import FormulaEscaper
+from plugins.catalog.traits import get_traits
+from plugins.files.outputs import FormulaEscaper, is_compressed_output
 from plugins.no_source import NO_ROWS
 from state.facts import StreamPlan
 
@@ -174,6 +174,6 @@ def _create_escaper(sink: PluginTable, file: str) -> FormulaEscaper | None:
 
     `file`: the path of a typical file of the sink.
     """
-    if sink["plugin"] != "csv" or sink.get("exact") or is_compressed_output(file):
+    if not get_traits(sink).escapes_formulas or sink.get("exact") or is_compressed_output(file):
         return None
     return FormulaEscaper(sink.get("delimiter", ","))
