@@ -5,7 +5,7 @@ import pytest
 
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_sink
 from plugins.bench import DiscardSink
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.sql.writing.sink import SqlSink

@@ -15,7 +15,7 @@ from redis import Redis
 from collect_node.plugin import Batch, Checkpoint, Erasure, Permanent, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import make_context
 from node.execution.host.roots import FolderRoots
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.store import FolderStore

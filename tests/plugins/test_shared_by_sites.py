@@ -17,7 +17,7 @@ from redis import Redis
 
 from collect_node.plugin import Batch, Permanent, Record, SinkContext
 from plugins.bridges.singer import TargetSink
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.mongodb.sink import MongoSink

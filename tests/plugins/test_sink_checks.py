@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.sqlite.sinks import make_sink as sqlite_sink

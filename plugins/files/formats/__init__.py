@@ -1,7 +1,8 @@
 """The file plugins. Each parses or encodes one format, and leaves the rest to `reading` and `writing`.
 
 avro            the source for Avro
-csv             the source and the sink for CSV
+csv             the source for CSV
+csv_sink        the sink for CSV
 csv_dialect     the options of the source, and the detection of the delimiter and the header
 csv_layout      suggests options for a CSV file with a title, a footer, or rows that do not fit
 csv_reader      parses the records of a CSV file

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Permanent, RecordError, Retryable
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing import partitions

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from collect_node._plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin import Checkpoint, Permanent, PositionMoved, RecordError, Retryable, RunSummary, SinkContext
 from collect_node.plugin.testing import FolderRoots, count_records, make_context
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing.commits import format_position, to_file_name

@@ -29,7 +29,7 @@ from node.execution.jobs.job import JobRun
 from node.job_catalog import handle_job
 from plugins.catalog.capabilities import RunCommit
 from plugins.catalog.registry import Registry
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.writing.sink import FileSink

@@ -21,7 +21,8 @@ from collect_node._plugin.context import replace_internal
 from collect_node._plugin.outcomes import Doubt, NoticeRules
 from collect_node.plugin import CollectContext, CollectRequest, Dropped, Permanent, Range, Since
 from collect_node.plugin.testing import FolderRoots, make_context
-from plugins.files.formats.csv import CsvSink, CsvSource
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource

@@ -18,7 +18,8 @@ from aiohttp import web
 from collect_node.plugin import CollectContext, Permanent, Record, Retryable
 from collect_node.plugin.testing import SinkTarget, check_sink, check_source, make_context
 from plugins.files.formats.avro import AvroSource
-from plugins.files.formats.csv import CsvSink, CsvSource
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.excel import ExcelSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.formats.xml import XmlSource

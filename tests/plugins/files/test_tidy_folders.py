@@ -28,7 +28,7 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.testing import FolderRoots
-from plugins.files.formats.csv import CsvSink
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.stores.store import FolderStore

@@ -30,7 +30,8 @@ from node.execution.row_comparison.comparison import compare_batches
 from node.execution.row_comparison.repair import repair_rows
 from node.execution.row_comparison.results import ComparisonResult, RowDifference
 from plugins.delta.plugin import DeltaSink, DeltaSource
-from plugins.files.formats.csv import CsvSink, CsvSource
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.csv_sink import CsvSink
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
