@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+from collections.abc import Iterable
 
 from collect_node.platform.processes import kill_process_group
 
@@ -27,12 +28,10 @@ class OwnGroup:
             assert self._guard.stdin is not None
             os.register_at_fork(after_in_child=self._guard.stdin.close)  # a fork would keep the pipe open
 
-    def has_programs(self) -> bool:
-        """Check whether any program that this process has started is still in the group."""
+    def has_programs(self, pids: Iterable[int]) -> bool:
+        """Check whether any program that this process has started is still in the group. `pids`: all processes."""
         if sys.platform != "win32":
-            import psutil
-
-            for pid in set(psutil.pids()) - {os.getpid(), self._guard.pid}:
+            for pid in set(pids) - {os.getpid(), self._guard.pid}:
                 with contextlib.suppress(OSError):  # it has just ended
                     if os.getpgid(pid) == os.getpid():
                         return True

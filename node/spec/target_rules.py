@@ -268,7 +268,9 @@ def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, pr
         problems.add("/sink", "is one file, but each of these targets replaces only its own rows", remedy=remedy)
     elif obstacle:
         pointer, remedy = obstacle
-        setting = "a cursor" if has_cursor else "version" if section.version else "one_result = false"
+        setting = "version" if section.version else "one_result = false"
+        if has_cursor:
+            setting = "a cursor"
         problems.add(pointer, f"cannot be used with targets and {setting}", remedy=remedy)
     elif names_one_file and section.one_result is None and not (has_cursor or streams.has_placeholder(sink)):
         problems.hints.append("each target gets a file of its own; for a single file, set targets.one_result = true")
@@ -282,7 +284,7 @@ def _find_scope_obstacle(source: type[Source], sink: PluginTable, *, is_wanted: 
     traits = get_traits(sink)
     if issubclass(source, VisitsSites):
         return "/source/plugin", "let the list name only the new pages, and append or upsert their rows"
-    if sink["plugin"] == "mongodb" and is_wanted and not source.captures_changes:
+    if traits.has_optional_scopes and is_wanted and not source.captures_changes:
         has_many_databases = STREAM_PLACEHOLDER in str(sink.get("url"))
         return ("/sink/url", "write into one database") if has_many_databases else None
     if not (traits.has_dialect or traits.is_file):

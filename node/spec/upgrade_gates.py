@@ -29,7 +29,7 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
         require_protocol(10, "/sink/url", context(), problems)
     if spec.targets is not None:
         has_document_scopes = spec.targets.one_result is False and any(
-            sink.get("plugin") == "mongodb" for sink in spec.sink
+            get_traits(sink).has_optional_scopes for sink in spec.sink
         )
         used = {
             "version": spec.targets.version,

@@ -23,6 +23,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         has_safe_errors: Its errors about the server or a schema never quote a record.
         discovers_views: `discover` also returns views, which `list_streams` leaves out.
         stores_documents: The sink takes typed values, but has no columns whose types it would infer.
+        has_optional_scopes: The sink keeps the rows of each target apart only if the task asks for that.
         is_file: It is a format of plain files.
         is_streamable: Its files can be printed one after the other, and still form a valid whole.
         escapes_formulas: The sink escapes the formulas in a single file, unless its option `exact` is set.
@@ -56,6 +57,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     has_safe_errors: bool = False
     discovers_views: bool = False
     stores_documents: bool = False
+    has_optional_scopes: bool = False
     is_file: bool = False
     is_streamable: bool = False
     escapes_formulas: bool = False
@@ -91,7 +93,7 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "sqlalchemy": PluginTraits(is_sql=True, has_foreign_driver=True),
         "postgresql-changes": PluginTraits(has_schemas=True, has_replication_slot=True, has_safe_errors=True),
         "mysql-changes": PluginTraits(has_safe_errors=True),
-        "mongodb": PluginTraits(discovers_views=True, stores_documents=True),
+        "mongodb": PluginTraits(discovers_views=True, stores_documents=True, has_optional_scopes=True),
         "kafka": PluginTraits(stores_documents=True),
         **dict.fromkeys(("avro", "json", "lines"), PluginTraits(is_file=True)),
         "csv": PluginTraits(is_file=True, escapes_formulas=True),

@@ -33,6 +33,8 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
     """
+    awaits_new_logins: bool
+    """Whether a refused login may get a new password while its task waits."""
     default_attempts: int
     """The number of attempts for a task that does not set it.
 
@@ -45,6 +47,7 @@ TASK_POLICY = RunPolicy(
     tracks_edits=True,
     inspects_sinks_first=False,
     shares_target_list=True,
+    awaits_new_logins=True,
     default_attempts=DEFAULT_ATTEMPTS,
 )
 COPY_POLICY = RunPolicy(
@@ -52,5 +55,6 @@ COPY_POLICY = RunPolicy(
     tracks_edits=False,
     inspects_sinks_first=True,
     shares_target_list=False,
+    awaits_new_logins=False,
     default_attempts=5,
 )

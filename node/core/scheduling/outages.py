@@ -199,7 +199,7 @@ class Outages:
 
         keys = derive_server_keys(task.tenant, spec)
         if not (run.solo or task.submission.batch):
-            keys = [key for key in keys if key.login and not self._scheduler.is_command]
+            keys = [key for key in keys if key.login and self._scheduler.run_policy.awaits_new_logins]
         return [key for key in keys if key.side == "sink"] if run.phase == "publish" else keys
 
     def record_progress(self, task: LiveTask, shard: LiveShard, report: JobReport) -> None:
@@ -309,8 +309,10 @@ class Outages:
         return _convert_to_wait(report, report.after or 0.0)
 
     def _may_be_rotation(self, report: FailedReport) -> bool:
-        """Check whether a refused login may get a new password while its task waits. That of a command cannot."""
-        return (report.code in PASSWORD_CODES or report.code == "http-401") and not self._scheduler.is_command
+        """Check whether a refused login may get a new password while its task waits."""
+        return (
+            report.code in PASSWORD_CODES or report.code == "http-401"
+        ) and self._scheduler.run_policy.awaits_new_logins
 
     def _is_sent_once(self, key: ServerKey, task: LiveTask) -> bool:
         """Check whether the task's failed request must not be repeated, even in an outage.

@@ -2,8 +2,8 @@
 
 import contextlib
 import re
-from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager
 
 import msgspec
 
@@ -13,23 +13,22 @@ from collect_node._plugin.data import ColumnUse, list_batch_fields
 from collect_node.plugin import Comparable, Type, Verifiable
 from collect_node.schema.spec import PluginTable
 from node.core.protocol.jobs import JobKind
+from node.execution.host.job_info import JobInfo
 from node.spec.streams import list_all_transforms
-
-if TYPE_CHECKING:
-    from node.execution.host.plugins import JobPlugins
 
 _NAMING_OPTIONS = ("plugin", "keep", "drop", "rename", "optional")
 """The options of a transform that do not look at values."""
 
 
-async def describe_column_uses(plugins: "JobPlugins", columns: Collection[str]) -> dict[str, ColumnUse]:
-    info = plugins.info
+async def describe_column_uses(
+    info: JobInfo, open_sink: Callable[[int], AbstractAsyncContextManager[object]], columns: Collection[str]
+) -> dict[str, ColumnUse]:
     stored: dict[str, Type] = {}
     continues_copy = False
     for index in range(len(info.spec.sink)):
         if info.job.key.kind == JobKind.TRY or info.is_sink_remote(index):  # a preview contacts no sink
             continue
-        async with plugins.open_sink(index) as sink:
+        async with open_sink(index) as sink:
             if isinstance(sink, Comparable):
                 copy = CopyContext(task=info.job.key.task, stream=info.stream_name)
                 stored = await _read_stored_types(sink, copy) | stored

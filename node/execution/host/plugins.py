@@ -664,7 +664,7 @@ class JobPlugins:
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
             stream=self.info.stream_name,
             needs_schema=needs_schema,
-            describe_uses=functools.partial(describe_column_uses, self),
+            describe_uses=functools.partial(describe_column_uses, self.info, self.open_sink),
             generation=job.generation,
             needs_order=bool(self.info.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),

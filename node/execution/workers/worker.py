@@ -158,8 +158,10 @@ class NodeConnection(asyncio.Protocol):
     def _check_cut_calls(self) -> None:
         """Look for the programs of the calls that have failed or were stopped since the last check."""
         if function_threads.has_cut_call.is_set() or self._has_left_programs:
+            import psutil
+
             function_threads.has_cut_call.clear()
-            self._has_left_programs = self._group is not None and self._group.has_programs()
+            self._has_left_programs = self._group is not None and self._group.has_programs(psutil.pids())
 
     def _watch_plugins(self, keys: Iterable[str]) -> None:
         """Prepare for outside plugins, which may block the event loop, and may log from a thread."""

@@ -348,8 +348,8 @@ class TargetRun:
         self.progress = report.counts
 
 
-def add_stage_times(one: StageTimes, other: StageTimes) -> StageTimes:
-    return tuple(map(sum, itertools.zip_longest(one, other, fillvalue=0)))
+def add_stage_times(first: StageTimes, second: StageTimes) -> StageTimes:
+    return tuple(map(sum, itertools.zip_longest(first, second, fillvalue=0)))
 
 
 def _build_shard_job(table: PlannedTable, index: int) -> Job:

@@ -49,8 +49,9 @@ async def stamp_entries(
     """Return the entries of the present list with their stamps. `stored`: the previous list, by id."""
     job = plugins.info.job
     basis = _hash_basis(plugins.info)
-    # A command has no lasting revisions, so its --reload and --full-refresh cannot be a part of the basis.
-    starts_over = job.is_command and bool(job.reload or job.stream_resets)
+    # Without lasting revisions, as in a command, a reload or a refresh cannot be a part of the basis.
+    has_revisions = job.run_policy.tracks_edits
+    starts_over = not has_revisions and bool(job.reload or job.stream_resets)
     reads_all = not job.targets and (starts_over or ACCEPT_NEW_HINT in job.hints)
     lost = await _find_lost_targets(plugins, [each for each in stored.values() if not each.listed.is_missing])
     if lost:
@@ -60,7 +61,7 @@ async def stamp_entries(
     for entry in entries:
         name = entry.target.id
         old = stored[name].listed if name in stored else ListedTarget(entry.target)
-        revision = 0 if job.is_command else max(job.target_resets.get(name, 0), job.target_reloads.get(name, 0))
+        revision = max(job.target_resets.get(name, 0), job.target_reloads.get(name, 0)) if has_revisions else 0
         own_basis = f"{basis}-{revision}" if revision else basis
         is_same = (old.target, old.basis) == (entry.target, own_basis) and not reads_all and name not in lost
         stamped.append(replace(entry, basis=own_basis, stamp=old.stamp if is_same else max(job.load_ms, old.stamp + 1)))
@@ -72,7 +73,7 @@ def _hash_basis(info: JobInfo) -> str:
     job = info.job
     spec = info.undated.task_spec
     source = drop_operational_options(info.source_class, strip_connection_url(spec.source))
-    revisions = () if job.is_command else (job.generation, job.reload, job.stream_resets)
+    revisions = (job.generation, job.reload, job.stream_resets) if job.run_policy.tracks_edits else ()
     return hash_parts(source, spec.mode, hash_transforms(spec), spec.streams, revisions)[:12]
 
 

@@ -137,8 +137,8 @@ class CsvSource(FileSource[CsvOptions]):
 
         nulls = {None, *options.null_texts}
         samples = {name: set(columns[name]) - nulls for name in inferred}
-        found = infer_layouts(samples, remembered={**remembered, **options.formats}, declared=declared)
-        plan.apply_layouts(found, self._ask_for_uses(request, found.columns.keys() - remembered.keys()))
+        layouts = infer_layouts(samples, remembered={**remembered, **options.formats}, declared=declared)
+        plan.apply_layouts(layouts, self._ask_for_uses(request, layouts.columns.keys() - remembered.keys()))
         return plan
 
     def _list_declared_layouts(self, segments: Sequence[Segment]) -> set[str]:

@@ -276,9 +276,9 @@ class CsvReader(BlockReader):
 
     def _drop_total(self, rows: list[list[str]], chunk: ReadResult) -> list[list[str]]:
         """Return the rows that were just parsed, without the totals if they end the file."""
-        if (found := self._find_possible_total(rows)) is None:
+        if (candidate := self._find_possible_total(rows)) is None:
             return rows
-        index, above = found
+        index, above = candidate
         below = [*rows[index + 1 :], *self._peek_rows()]
         if totals.find_last_full_row(below) is not None:
             return rows

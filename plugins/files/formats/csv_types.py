@@ -12,6 +12,7 @@ from collect_node._data import types
 from collect_node._plugin.data import ColumnUse
 from collect_node._plugin.notices import NoticeText, as_note
 from collect_node._plugin.outcomes import MISREAD_NUMBERS
+from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Field, Schema, Type
 from collect_node.plurals import abbreviate_names
 from plugins.files.reading.layout import MAX_NAMED_COLUMNS, format_key, format_settings
@@ -49,17 +50,17 @@ class LayoutPlan:
     def schema(self) -> Schema:
         return Schema(tuple(self._fields.values()))
 
-    def apply_layouts(self, found: LocalLayouts, uses: Mapping[str, ColumnUse]) -> None:
+    def apply_layouts(self, layouts: LocalLayouts, uses: Mapping[str, ColumnUse]) -> None:
         """`uses`: how the task uses the columns that have no remembered layout."""
-        for name, column in found.columns.items():
+        for name, column in layouts.columns.items():
             if name in self.remembered:
                 self._set_layout(name, column)
             else:
                 self._adopt_layout(name, column, uses.get(name, ColumnUse()))
 
-        for name, layouts in found.unclear.items():
+        for name, possible in layouts.unclear.items():
             self._fields[name] = replace(self._fields[name], type=types.TEXT)
-            self._unclear[name] = layouts
+            self._unclear[name] = possible
 
     def _adopt_layout(self, name: str, column: LocalColumn, use: ColumnUse) -> None:
         is_number_anyway = self._fields[name].type != types.TEXT
@@ -107,7 +108,7 @@ class LayoutPlan:
             f"{abbreviate_names(self.misread)}: the file has decimal commas, so 1.200 is 1200, but earlier runs have "
             "stored such a value as 1.2"
         )
-        return MISREAD_NUMBERS.attach(problem, "to correct the copy, run a full refresh (--full-refresh)")
+        return MISREAD_NUMBERS.attach(problem, ("to correct the copy, ", Rerun()))
 
 
 def _may_have_thousandths(stored: Type) -> bool:

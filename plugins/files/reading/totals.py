@@ -194,7 +194,9 @@ def _read_number(cell: Any) -> _Number | None:
             decimals.append(len(fraction))
         else:
             values.append(math.nan)
-    return _Number(tuple(values), 10.0 ** -max(decimals) if any(decimals) else 0) if decimals else None
+    if not decimals:
+        return None
+    return _Number(tuple(values), 10.0 ** -max(decimals) if any(decimals) else 0)
 
 
 def _is_blank(cell: Any) -> bool:
