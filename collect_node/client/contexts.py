@@ -95,7 +95,7 @@ def normalize_url(text: str) -> str:
 
 def _read_token_file(path: Path) -> str:
     try:
-        token = path.read_text(encoding="utf-8").strip()
+        token = path.read_text(encoding="utf-8-sig").strip()
     except (OSError, UnicodeDecodeError) as error:
         raise InvalidInput(f"token file {path} cannot be read: {error}") from None
     return _validate_token(token, f"token file {path}")
@@ -141,7 +141,7 @@ def _find_context(name: str | None, environ: Mapping[str, str]) -> MeshContext:
 
 def _load_contexts(path: Path) -> ContextsFile:
     try:
-        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), ContextsFile)
+        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8-sig")), ContextsFile)
     except (FileNotFoundError, NotADirectoryError):
         return ContextsFile()
     except (OSError, ValueError) as error:

@@ -25,7 +25,7 @@ def load_tasks(task: TaskInput) -> list[dict[str, Any]]:
     """Return the task, or the tasks of a file, in JSON types. Raises InvalidInput."""
     if isinstance(task, str | os.PathLike):
         try:
-            return parse_task_file(os.fspath(task), Path(task).read_text(encoding="utf-8"))
+            return parse_task_file(os.fspath(task), Path(task).read_text(encoding="utf-8-sig"))
         except (OSError, UnicodeDecodeError) as error:
             raise InvalidInput(f"the task file {os.fspath(task)} cannot be read: {error}") from None
     try:

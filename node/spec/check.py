@@ -12,6 +12,7 @@ work that fills the memory quickly; and work that nodes repeat for a stored task
 """
 
 import asyncio
+import codecs
 import dataclasses
 import itertools
 import re
@@ -709,7 +710,7 @@ def parse_json(text: bytes) -> Any:
     """Decode JSON text from outside. Raises ValueError with the reason, whatever the bytes are."""
     try:
         check_json_depth(text)
-        return msgspec.json.decode(text)
+        return msgspec.json.decode(text.removeprefix(codecs.BOM_UTF8))
     except UnicodeDecodeError as error:
         reason = f"byte {error.start} is not UTF-8"
     except msgspec.DecodeError as error:

@@ -1,5 +1,6 @@
 """Converts a task between TOML and the JSON types that a task is made of."""
 
+import codecs
 import re
 import tomllib
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ _DEEP_KEY = re.compile(rb"(?:^|[{,])[ \t\[]*+(?:%b[ \t]*+\.[ \t]*+){%d}" % (_KEY
 
 def parse_toml(text: bytes) -> Any:
     """Decode TOML from outside. Raises ValueError with the reason, whatever the bytes are."""
+    text = text.removeprefix(codecs.BOM_UTF8)
     if len(text) > MAX_BYTES:
         raise ValueError(f"too long: a task has at most {MAX_BYTES:,} bytes")
     if _DEEP_KEY.search(text):

@@ -50,7 +50,7 @@ def read_join_token(flags: NodeFlags, environ: Mapping[str, str]) -> str | None:
         return environ.get(JOIN_VARIABLE)
     if str(flags.join_file) == "-":
         return sys.stdin.readline().strip()
-    return flags.join_file.read_text(errors="replace").strip()
+    return flags.join_file.read_text("utf-8-sig", errors="replace").strip()
 
 
 def strip_join_token(command: Sequence[str]) -> list[str]:

@@ -255,7 +255,7 @@ def choose_task_name(file: Path, recorded: str | None) -> str:
     for other in file.parent.glob("*.toml"):
         with contextlib.suppress(OSError, ValueError):
             if other.name != file.name and other.is_file():
-                taken.add(str(tomllib.loads(other.read_text(encoding="utf-8")).get("name")))
+                taken.add(str(tomllib.loads(other.read_text(encoding="utf-8-sig")).get("name")))
     stem = to_task_name(file.stem)
     numbered = (f"{stem:.55}-{number}" for number in itertools.count(2))
     return next(name for name in itertools.chain([recorded, stem], numbered) if name and name not in taken)

@@ -37,7 +37,7 @@ def read_local_connections() -> dict[str, ConnectionSpec]:
     try:
         if get_permissions(path.stat()) & 0o077:
             raise UsageError(f"other users have access to the passwords in {path}; run: chmod 600 {path}")
-        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), dict[str, ConnectionSpec])
+        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8-sig")), dict[str, ConnectionSpec])
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except (OSError, ValueError) as error:

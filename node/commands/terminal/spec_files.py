@@ -116,10 +116,11 @@ def read_specs(name: str) -> Specs:
 
 
 def read_input(name: str) -> str:
-    """Read a text file, or standard input for `-`. Raises UsageError."""
+    """Read a text file, or standard input for `-`, without its byte order mark. Raises UsageError."""
     try:
-        return sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8")
+        text = sys.stdin.read() if name == "-" else Path(name).read_text(encoding="utf-8")
     except UnicodeDecodeError as error:
         raise UsageError(f"{name}: not UTF-8 text (byte {error.start})") from None
     except OSError as error:
         raise UsageError(f"{name}: cannot be read: {error.strerror}") from None
+    return text.removeprefix("\ufeff")

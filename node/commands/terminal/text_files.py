@@ -8,7 +8,7 @@ from node.commands.terminal.failures import UsageError
 def read_text_file(path: str | Path, label: str) -> str:
     """Read a key or a certificate. Raises UsageError, which calls the file `label`."""
     try:
-        return Path(path).expanduser().read_text()
+        return Path(path).expanduser().read_text(encoding="utf-8-sig")
     except OSError as error:
         raise UsageError(f"cannot read {label} {path}: {error.strerror}") from None
     except UnicodeDecodeError:

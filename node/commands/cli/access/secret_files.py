@@ -14,7 +14,7 @@ _VALUE = re.compile(r"""'(?P<single>[^']+)'|"(?P<double>[^"\\]+)"|(?P<bare>[^'"\
 def read_secret_file(file: str) -> dict[str, str]:
     """Return the values by name. Raises UsageError. A line is NAME=VALUE, a comment, or empty."""
     values: dict[str, str] = {}
-    for number, text in enumerate(read_input(file).removeprefix("\ufeff").split("\n"), 1):
+    for number, text in enumerate(read_input(file).split("\n"), 1):
         if not (text := text.strip()) or text.startswith("#"):
             continue
         place = f"{file}, line {number}"

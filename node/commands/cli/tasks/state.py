@@ -98,7 +98,7 @@ def _change_state(endpoint: Endpoint, before: Coverage, change: Callable[[AsyncC
 def _read_cursors(file: Path, stream: str | None) -> dict[str, object]:
     """Return the saved cursors by the name of their stream, which is "" if the task has only one."""
     try:
-        saved = msgspec.json.decode(file.read_bytes(), type=Coverage)
+        saved = msgspec.json.decode(file.read_text(encoding="utf-8-sig"), type=Coverage)
     except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         raise UsageError(f"{file} is not output of `collect state get`: {error}") from None
     if not stream:

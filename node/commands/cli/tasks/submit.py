@@ -1,6 +1,7 @@
 """`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
 import asyncio
+import codecs
 import re
 import sys
 import uuid
@@ -364,7 +365,8 @@ def _read_line_chunks(path: Path) -> Iterator[dict[int, bytes]]:
     min_size = MAX_BULK_BYTES // MAX_BULK_LINES
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
-            lines = _defer_after_batch(enumerate((raw.rstrip(b"\r\n") for raw in file), 1))
+            texts = (raw.removeprefix(codecs.BOM_UTF8).rstrip(b"\r\n") for raw in file)
+            lines = _defer_after_batch(enumerate(texts, 1))
             yield from map(dict, chunk_by_size(lines, lambda line: max(len(line[1]), min_size), MAX_BULK_BYTES))
     except OSError as error:
         raise UsageError(f"{path}: cannot be read: {error.strerror}") from None

@@ -11,6 +11,7 @@ that cannot join it. A generated one leaves them out, because their sender has n
 """
 
 import asyncio
+import codecs
 import contextlib
 import functools
 import hashlib
@@ -437,13 +438,13 @@ async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], 
             _check_bulk_size(size, count, rest)
             reservation.grow_to(size)
 
-            lines += whole
+            lines += (line.removeprefix(codecs.BOM_UTF8) for line in whole)
             while len(lines) >= GROUP_SIZE:
                 yield lines[:GROUP_SIZE]
                 del lines[:GROUP_SIZE]
 
         if rest:
-            lines.append(rest)
+            lines.append(rest.removeprefix(codecs.BOM_UTF8))
         if lines:
             yield lines
 
