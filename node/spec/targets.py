@@ -74,6 +74,7 @@ class ListBuilder:
         self._key = spec.targets.key
         self._public_params = {name.lower() for name in spec.targets.public_params}
         self._has_ids = False
+        self._has_respelled_ids = False
         self._version = spec.targets.version
         self._has_version = False
         self._last_fields: Iterable[str] = ()
@@ -94,8 +95,8 @@ class ListBuilder:
         if row.keys() == {LINE_FIELD}:
             row = dict.fromkeys((DEFAULT_KEY, "url", LINE_FIELD), str(row[LINE_FIELD]).strip())
 
-        key = self._choose_key(row)
         try:
+            row, key = self._match_columns(row)
             name = _shorten_id(to_text(self._read_field(row, key)))
             if not _ID.fullmatch(name):
                 raise ValueError(f"its {key!r} must be one line of text")
@@ -131,10 +132,26 @@ class ListBuilder:
             version = twin.fields[VERSION_FIELD] = _hash_version(sorted([str(twin.fields[VERSION_FIELD]), version]))
         target.fields[VERSION_FIELD] = version
 
-    def _choose_key(self, row: Mapping[str, Any]) -> str:
-        # In a list with ids, a row without one is a mistake, and its other field could equal the id of another row.
+    def _match_columns(self, row: Mapping[str, Any]) -> tuple[Mapping[str, Any], str]:
+        """Return the row with its fields spelled as in the task, and the name of its key. Raises ValueError.
+
+        A row that has all fields in their exact spelling keeps the key that this spelling gives. So `ID` does not
+        replace `url` as the key of a list whose targets already have rows and cursors under their URLs.
+        """
         self._has_ids |= DEFAULT_KEY in row
-        if self._key != DEFAULT_KEY or self._has_ids:
+        key = self._choose_key(row, has_ids=self._has_ids)
+        if not all(_has_field(row, name) for name in (key, *self._used)):
+            row = _respell_fields(row, [self._key, *self._used])
+            self._has_respelled_ids |= DEFAULT_KEY in row
+            key = self._choose_key(row, has_ids=self._has_ids or self._has_respelled_ids)
+            if key == DEFAULT_KEY and not (self._has_ids or self._has_respelled_ids):
+                row = _respell_fields(row, ["url"])
+                key = self._choose_key(row, has_ids=False)
+        return _respell_fields(row, [self._version]) if self._version else row, key
+
+    def _choose_key(self, row: Mapping[str, Any], *, has_ids: bool) -> str:
+        # In a list with ids, a row without one is a mistake, and its other field could equal the id of another row.
+        if self._key != DEFAULT_KEY or has_ids:
             return self._key
         if len(self._required) == 1 and self._required[0] in row:
             return self._required[0]
@@ -208,6 +225,47 @@ def _find_value(value: Any, path: Iterable[str]) -> Any:
     for key in path:
         value = value.get(key) if isinstance(value, Mapping) else None
     return value
+
+
+def _has_field(row: Mapping[str, Any], name: str) -> bool:
+    """Check whether a row has a field in this exact spelling, even if it is empty. It may be nested."""
+    if name in row:
+        return True
+    *path, last = name.split(".")
+    parent = _find_value(row, path)
+    return isinstance(parent, Mapping) and last in parent
+
+
+def _respell_fields(row: Mapping[str, Any], names: Iterable[str]) -> Mapping[str, Any]:
+    """Add to a row each of the fields that it has only in another case, or with spaces around the name.
+
+    Raises ValueError if several columns match one name.
+    """
+    added = {}
+    for name in names:
+        if _has_field(row, name):
+            continue
+        matches = _find_spellings(row, [name]) or _find_spellings(row, name.split("."))
+        if len(matches) > 1:
+            raise ValueError(f"the columns {' and '.join(map(repr, matches))} both match {name!r}; rename one")
+        if matches:
+            (added[name],) = matches.values()
+    return {**row, **added} if added else row
+
+
+def _find_spellings(parent: Any, path: Sequence[str]) -> dict[str, Any]:
+    """Return the values at a path by the spelling of that path, without regard to case and surrounding spaces."""
+    if not isinstance(parent, Mapping):
+        return {}
+    wanted = path[0].strip().casefold()
+    matches = {name: value for name, value in parent.items() if name.strip().casefold() == wanted}
+    if len(path) == 1:
+        return matches
+    return {
+        f"{name}.{inner}": value
+        for name, child in matches.items()
+        for inner, value in _find_spellings(child, path[1:]).items()
+    }
 
 
 def _read_scalar(row: Mapping[str, Any], name: str) -> Scalar:

@@ -16,7 +16,7 @@ from yarl import URL
 
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import TargetsSpec, TaskSpec
 from node.core.scheduling.task import derive_requirements
 from node.spec.check import SpecChecker
 from node.spec.connections import extract_options
@@ -89,7 +89,7 @@ def render_hostile_values(source: dict[str, Any], count: int = 1500) -> dict[str
         (API, {"targets": {}}, "either source or values"),
         (API, {"targets": {"value": []}}, "^/targets/value: unknown key 'value'$"),
         (API, {"targets": {"values": [{"name": "a"}]}}, "no valid target"),
-        (API, {"targets": {"values": [{"ID": 1}]}}, "no value in the field 'id'"),
+        (API, {"targets": {"values": [{"ids": 1}]}}, "no value in the field 'id'"),
         (API, {"targets": {"source": SHOP}}, "several tables"),
         (API, {"targets": {"source": API}}, "/targets/source/url: .* only in"),
         (API, {"targets": {"source": {"plugin": "csv", "path": "../a.csv"}}}, "/targets/source/path: lies outside"),
@@ -290,3 +290,39 @@ async def test_a_filter_of_mongodb_finds_only_the_value(mongodb: str, tmp_path: 
         client.hostile_targets.t.insert_many([{"name": value} for value in accepted])
     for value, options in accepted.items():
         assert [row["name"] for row in (await collect_run(plugin, plugin.Options(**options), tmp_path))[1]] == [value]
+
+
+@pytest.mark.parametrize(
+    ("path", "row", "section", "expected"),
+    [
+        ("{target.id}", {"ID": 1, "Name": "a"}, {}, Target("1", {"id": 1})),
+        ("{target.name}", {" Id ": 1, "NAME ": "a"}, {}, Target("1", {"name": "a"})),
+        ("{target.name}", {"Name": "a"}, {}, Target("a", {"name": "a"})),
+        ("{target.a}/{target.b}", {"URL": "u", "a": 1, "b": 2}, {}, Target("u", {"a": 1, "b": 2})),
+        ("{target.db.name}", {"id": 1, "DB": {"Name": "a"}}, {}, Target("1", {"db.name": "a"})),
+        ("{target.v}", {"SKU": "s", "v": 1}, {"key": "sku"}, Target("s", {"v": 1})),
+        ("{target.v}", {"sku": "s", "v": 1}, {"key": "SKU"}, Target("s", {"v": 1})),
+        # These lists have all names in their exact spelling, and keep their keys.
+        ("{target.url}", {"ID": 1, "url": "u"}, {}, Target("u", {"url": "u"})),
+        ("{target.Name}", {"ID": 1, "Name": "a"}, {}, Target("a", {"Name": "a"})),
+        ("{target.id}", {"ID": 1, "Id": 2, "id": 3}, {}, Target("3", {"id": 3})),
+    ],
+)
+def test_columns_match_in_any_case(path: str, row: dict[str, Any], section: dict[str, str], expected: Target) -> None:
+    assert build_targets(build_list_task(path, **section), [row]) == [expected]
+
+
+def build_list_task(path: str, **section: str) -> TaskSpec:
+    return TaskSpec(source=API | {"url": f"https://example.org/{path}"}, sink=[], targets=TargetsSpec(**section))
+
+
+def test_the_version_matches_in_any_case_and_keeps_the_key() -> None:
+    spec = build_list_task("{target.url}", version="updated")
+    exact = build_targets(spec, [{"ID": 1, "url": "u", "updated": 5}])
+    assert build_targets(spec, [{"ID": 1, "url": "u", " Updated": 5}]) == exact
+    assert exact[0].id == "u"
+
+
+def test_two_spellings_of_a_column_are_refused() -> None:
+    with pytest.raises(Permanent, match="'ID' and 'Id' both match 'id'"):
+        build_targets(build_list_task("{target.id}"), [{"ID": 1, "Id": 2}])
