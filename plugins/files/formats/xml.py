@@ -9,7 +9,7 @@ import collections
 import contextlib
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import IO, Annotated, Any
 
 from collect_node._data import types
@@ -18,6 +18,14 @@ from collect_node._plugin.options import require_package
 from collect_node.plugin import CollectRequest, Field, Permanent, Record, about
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
+from plugins.files.formats.xml_rows import (
+    MAX_REPORTED_NAMES,
+    Element,
+    ElementTally,
+    RowChoice,
+    choose_rows,
+    get_local_name,
+)
 from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import MAX_LINE_BYTES
 from plugins.files.reading.shards import Segment, spread_evenly
@@ -39,13 +47,21 @@ BLOCK_BYTES = 1 << 16
 SAMPLE_BYTES = 1 << 20
 """The first bytes of a document, which show its record element and the elements that repeat."""
 MAX_RECORD_ELEMENTS = 1_000_000
-MAX_REPORTED_NAMES = 20
 _XSI = "{http://www.w3.org/2001/XMLSchema-instance}"
+_PARSER_LIMITS = {
+    "Text node too long|Buffer size limit|too big found|length too long|value too long": (
+        "has a text, an attribute or a comment above the limit of 10 MB"
+    ),
+    "Name too long": "has a name above the limit of 50,000 bytes",
+    "Excessive depth": "is nested more deeply than the limit of 256 levels; it may be an XML bomb",
+    "entity amplification|entity reference loop|entity nesting": (
+        "has entities that expand without end, or beyond the limit of 1 MB and five times its size; "
+        "it may be an XML bomb"
+    ),
+}
+"""The messages with which libxml2 reports its limits, and what they say about the document."""
 _MARKUP_DECLARATION = re.compile(r"\s*<![A-Z]")
 _ATTRIBUTE_DEFAULT = re.compile(rb"""<!ATTLIST \S+ (?!xmlns)[^>"']*["']""")
-
-Element = Any
-"""An element of lxml."""
 
 
 class XmlOptions(TypedJsonOptions, kw_only=True):
@@ -117,12 +133,9 @@ def parse_blocks(input_file: InputFile, encoding: str) -> Iterator[Iterator[tupl
 
 
 def _build_syntax_error(name: str, reason: str) -> Permanent:
-    if any(word in reason.lower() for word in ("amplification", "loop", "excessive", "limit", "huge")):
-        return Permanent(
-            f"{name}: the XML has entities that expand too much, is nested too deeply, or has a text above 10 MB; "
-            "it may be an XML bomb, and is not read",
-            code="source-damaged",
-        )
+    for message, problem in _PARSER_LIMITS.items():
+        if re.search(message, reason):
+            return Permanent(f"{name}: the XML {problem}, and is not read", code="source-damaged")
     hint = "; external entities and DTDs are never loaded" if "entity" in reason.lower() else ""
     return Permanent(f"{name}: this is not valid XML: {reason}{hint}", code="source-damaged")
 
@@ -162,61 +175,6 @@ def has_attribute_defaults(root: Element) -> bool:
     return tree.docinfo.internalDTD is not None and bool(_ATTRIBUTE_DEFAULT.search(etree.tostring(tree)))
 
 
-def _get_local_name(tag: str) -> str:
-    return tag.rpartition("}")[2]
-
-
-def detect_record_path(root: Element, name: str) -> str:
-    """Return the path of the outermost element that repeats; "" if there are no records. Raises Permanent."""
-    if _get_local_name(root.tag).lower() == "html":
-        raise Permanent(f"{name}: this is a web page; perhaps the address asks for a login now", code="format")
-
-    level = [root]
-    while level:
-        candidates = {path: None for parent in level for path in _list_record_candidates(parent)}
-        if len(candidates) > 1:
-            raise Permanent(
-                f"{name}: it is not clear which element makes a row; set the option records to one of "
-                f"{', '.join(list(candidates)[:MAX_REPORTED_NAMES])}",
-                code="records",
-            )
-        if candidates:
-            return next(iter(candidates))
-        level = [child for parent in level for child in parent]
-
-    # Nothing repeats, so the document has at most one record: the innermost element that wraps all else.
-    only = root
-    while len(only) == 1 and (len(only[0]) or only[0].attrib):
-        only = only[0]
-    # A root without children is an empty document, and not a record.
-    return _format_path(only) if len(only) or only is not root else ""
-
-
-def _list_record_candidates(parent: Element) -> list[str]:
-    """List the paths of the children that repeat, or that the parent is named after, as `order` in `orders`."""
-    counts = collections.Counter(child.tag for child in parent)
-    plural = _get_local_name(parent.tag).lower()
-    known = {"channel": "item", "feed": "entry", "urlset": "url"}.get(plural)  # RSS, Atom and sitemaps
-
-    # Among other elements, one with only a text is a field and not a record.
-    children = {}
-    for child in parent:
-        if len(child) or child.attrib or len(counts) == 1:
-            children[child.tag] = child
-
-    def is_candidate(tag: str) -> bool:
-        name = _get_local_name(tag).lower()
-        if known:
-            return name == known
-        return counts[tag] > 1 or plural in (f"{name}s", f"{name}es", f"{name[:-1]}ies", f"{name}list")
-
-    return [_format_path(child) for tag, child in children.items() if is_candidate(tag)]
-
-
-def _format_path(element: Element) -> str:
-    return "".join(f"/{_get_local_name(part.tag)}" for part in reversed([element, *element.iterancestors()]))
-
-
 def _follows_text(element: Element, *, is_record: bool) -> bool:
     """Check for text between an element and its previous sibling, or after the last child of a container."""
     before = element.getprevious()
@@ -237,7 +195,7 @@ class RecordBuilder:
     def build_record(self, element: Element) -> Record:
         self._namespace = element.tag[: element.tag.find("}") + 1]
         value = self._convert_element(element)
-        return value if isinstance(value, dict) else {_get_local_name(element.tag): value}
+        return value if isinstance(value, dict) else {get_local_name(element.tag): value}
 
     def _convert_element(self, element: Element) -> Any:
         """Return the text of a plain element, or else its attributes, its children and its `#text` as a dict."""
@@ -274,7 +232,7 @@ class RecordBuilder:
         if tag[0] != "{":
             return tag
         is_own = element.prefix is None or tag.startswith(self._namespace or "}")
-        return _get_local_name(tag) if is_own else f"{element.prefix}:{_get_local_name(tag)}"
+        return get_local_name(tag) if is_own else f"{element.prefix}:{get_local_name(tag)}"
 
     @staticmethod
     def _name_attribute(element: Element, key: str) -> str:
@@ -288,10 +246,15 @@ class XmlReader(SequenceReader):
     """Reads the records of one document."""
 
     options: XmlOptions
+    _choice: RowChoice | None
+    """The detected rows; None if the option `records` names them."""
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
         root = read_head(self._input_file, self.options.encoding)
-        wanted = self.options.records or detect_record_path(root, self._name)
+        self._choice = None if self.options.records else choose_rows(root, self._name)
+        wanted = self._choice.path if self._choice else self.options.records
+        if self._choice and self._choice.note:
+            self.notes.append(self._choice.note)
         steps = [step.rpartition(":")[2] for step in wanted.removeprefix("//").rstrip("/").split("/")]
         self._path = "/".join(steps if steps[0] == "" else ["", *steps])
         self._is_absolute = steps[0] == ""
@@ -318,7 +281,7 @@ class XmlReader(SequenceReader):
         record = None  # the record element that is open
         paths = [""]  # the paths of the open elements, down to the record
         others = dict[str, None]()  # the paths of the elements with values outside the records
-        has_records = False
+        tally = ElementTally()
         inner_events = 0  # two for each element in the open record
         pending = size = 0  # bytes since an element was last dropped: with and without the latest block
 
@@ -328,7 +291,7 @@ class XmlReader(SequenceReader):
                     inner_events += 1
                     continue
                 if event == "start":
-                    paths.append(f"{paths[-1]}/{_get_local_name(element.tag)}")
+                    paths.append(f"{paths[-1]}/{get_local_name(element.tag)}")
                     is_match = paths[-1] == self._path if self._is_absolute else paths[-1].endswith(self._path)
                     record = element if is_match else None
                     inner_events = 0
@@ -342,9 +305,11 @@ class XmlReader(SequenceReader):
                 if record is not None:
                     # The size is an estimate, because the parser reports no byte offsets.
                     yield record, size + 20 * inner_events + 20
-                    has_records = True
-                elif parent is not None and (element.attrib or (element.text or "").strip()):
-                    yield _report_outside_element(path, others), 20
+                    tally.rows += 1
+                elif parent is not None:
+                    tally.add_element(path, element)
+                    if element.attrib or (element.text or "").strip():
+                        yield _report_outside_element(path, others), 20
 
                 # Free the elements that were read.
                 record = None
@@ -356,13 +321,19 @@ class XmlReader(SequenceReader):
             pending += BLOCK_BYTES
             self._check_element_size(paths[-1], pending, inner_events)
 
-        if others and not has_records:
+        self._check_rows(tally, others)
+
+    def _check_rows(self, tally: ElementTally, others: Collection[str]) -> None:
+        """Raise Permanent if the whole document shows that the rows were named wrongly, or detected too early."""
+        if self._choice:
+            self._choice.check_lists(tally, self._name)
+        elif others and not tally.rows:
             problem = f"there is no element {self.options.records!r}; correct the option records"
             raise Permanent(f"{self._name}: {problem}; there is: {', '.join(others)}", code="records")
 
     def _check_element_size(self, path: str, size: int, events: int) -> None:
         if size > MAX_LINE_BYTES or events > 2 * MAX_RECORD_ELEMENTS:
-            problem = f"{path} is larger than 64 MB or has more than {MAX_RECORD_ELEMENTS:,} elements"
+            problem = f"{path} is larger than 64 MiB or has more than {MAX_RECORD_ELEMENTS:,} elements"
             raise Permanent(f"{self._name}: {problem}; set records to an element inside it", code="records")
 
 
@@ -384,7 +355,7 @@ class XmlSource(SequenceSource[XmlOptions]):
     def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
         """Also check that the files agree on the record element, if it is detected."""
         files = [] if self.options.records else [segment.input_file for segment in spread_evenly(segments)]
-        paths = {detect_record_path(read_head(file, self.options.encoding), file.name): file.name for file in files}
+        paths = {choose_rows(read_head(file, self.options.encoding), file.name).path: file.name for file in files}
         if len(paths.keys() - {""}) > 1:
             listed = ", ".join(f"{path} in {name}" for path, name in paths.items() if path)
             raise Permanent(

@@ -11,6 +11,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.testing import FolderRoots, check_source
 from plugins.files.formats import xml
 from plugins.files.formats.xml import XmlOptions, XmlSource
+from plugins.files.formats.xml_rows import choose_rows
 from tests.plugins.files.typed_copy import copy_to_parquet
 from tests.plugins.sample_data import collect_drops, collect_run
 
@@ -115,3 +116,91 @@ def test_defaults_of_attributes_are_noticed(default: str, expected: bool) -> Non
 
     root = etree.fromstring(f"<!DOCTYPE r [<!ATTLIST a unit CDATA {default}>]><r><a n='1'/></r>")
     assert xml.has_attribute_defaults(root) is expected
+
+
+BALANCE = "<Balance><Kind>open</Kind><Sum>10</Sum></Balance>"
+BOOKING = "<Booking><Payee>Baker</Payee><Sum>3</Sum></Booking>"
+ORDER = "<Order><Name>a</Name><Price>1</Price></Order>"
+HEADER = "<Header><Day>1</Day><Price>2</Price></Header>"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        BALANCE * 2 + BOOKING,
+        BOOKING + BALANCE * 2,
+        BALANCE + BOOKING + BALANCE,
+        f"{HEADER}<Statement>{BALANCE * 2}<Booking payee='Baker' amount='3'/></Statement>",
+        f"<Balances>{BALANCE * 2}</Balances>{BOOKING}",
+        f"{BALANCE * 2}<Day>{BOOKING}</Day>",
+        f"{BALANCE * 20}<Day>{BOOKING * 30}</Day>",
+        f"<Header>{BALANCE * 20}</Header>{BOOKING}",
+        f"<Booking id='7'>{BALANCE * 2}</Booking>",
+        BALANCE * 30_000 + BOOKING * 2,  # the bookings come after the sample
+    ],
+    ids=range(10),
+)
+async def test_another_element_that_could_be_the_rows_stops_the_run(tmp_path: Path, body: str) -> None:
+    with pytest.raises(Permanent, match=r"records to one of /r\S*/Balance, .*/Booking$"):
+        await read_xml(tmp_path, f"<r>{body}</r>")
+    assert await read_xml(tmp_path, f"<r>{body}</r>", records="Booking")
+
+
+@pytest.mark.parametrize(
+    ("text", "rows"),
+    [
+        (f"<r>{HEADER}{ORDER * 2}<Trailer><Count>2</Count></Trailer></r>", 2),
+        (f"<r><ExportInfo><By>a</By></ExportInfo><Orders>{ORDER}</Orders><Totals><Price>1</Price></Totals></r>", 1),
+        (f"<r><Header><To a='1' b='2'/><To a='3' b='4'/></Header>{ORDER * 2}<next href='/2'/></r>", 2),
+        (f"<r><Company><Name>a</Name><City>b</City></Company>{ORDER * 2}</r>", 2),
+        (f"<r><Company><Phone a='1'>1</Phone><Phone a='2'>2</Phone></Company>{ORDER * 20}<Shop a='1' b='2'/></r>", 20),
+        (f"<Orders>{ORDER * 2}<Shop><City>b</City></Shop></Orders>", 2),
+        (f"<r>{HEADER}</r>", 0),
+        (f"<r>{HEADER}<Orders/></r>", 0),
+        ("<feed><product><i a='1'/><i a='2'/></product><product/><product><n>1</n></product></feed>", 3),
+        ("<rss><channel><item><a>1</a></item><i><a>1</a></i><l a='1' b='2'/><l a='1' b='2'/></channel></rss>", 1),
+        ("<rss><channel><title>t</title><skipHours><hour>1</hour><hour>2</hour></skipHours></channel></rss>", 0),
+        ("<feed xmlns='http://www.w3.org/2005/Atom'><link rel='a' href='b'/><link rel='c' href='d'/></feed>", 0),
+        ("<feed><author><name>a</name></author><entry><id>1</id></entry></feed>", 1),
+        ("<RDF><channel><title>t</title></channel><item><title>u</title></item></RDF>", 1),
+        ("<urlset><url><loc>a</loc><image><loc>b</loc></image><image><loc>c</loc></image></url></urlset>", 1),
+    ],
+    ids=range(15),
+)  # fmt: skip
+async def test_ordinary_documents_need_no_option(tmp_path: Path, text: str, rows: int) -> None:
+    assert len(await read_xml(tmp_path, text)) == rows
+
+
+@pytest.mark.parametrize(
+    ("body", "other"),
+    [
+        (BALANCE * 20 + BOOKING, "/r/Booking"),
+        (f"<Booking><Payee>Baker</Payee>{BALANCE * 2}</Booking>", "/r/Booking"),
+        (HEADER + BOOKING, "/r/Booking"),
+        (HEADER + BOOKING * 2, ""),
+        (f"<Day>{BOOKING * 2}</Day>", ""),
+    ],
+    ids=range(5),
+)
+def test_a_note_names_the_other_elements(body: str, other: str) -> None:
+    from lxml import etree
+
+    note = choose_rows(etree.fromstring(f"<r>{body}</r>"), "x.xml").note
+    assert note.partition("set the option records, for example to ")[2] == other
+
+
+@pytest.mark.parametrize(
+    ("template", "size", "message"),
+    [
+        ("<r><a>@</a></r>", 10_000_001, "limit of 10 MB"),
+        ("<r><a><![CDATA[@]]></a></r>", 11_000_000, "limit of 10 MB"),
+        ("<r><a b='@'/></r>", 11_000_000, "limit of 10 MB"),
+        ("<r><@/></r>", 50_001, "limit of 50,000 bytes"),
+        ("<a>" * 257 + "</a>" * 257, 0, "limit of 256 levels"),
+        ("<r><limit></r>", 0, "not valid XML"),
+    ],
+    ids=range(6),
+)
+async def test_a_refusal_names_its_limit(tmp_path: Path, template: str, size: int, message: str) -> None:
+    with pytest.raises(Permanent, match=message):
+        await read_xml(tmp_path, template.replace("@", "x" * size))
