@@ -15,6 +15,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Problem, Task, VerifyLine
 from node.services.tasks.create.bulk_routes import MAX_CONCURRENT_SUBMITS
 from node.services.tasks.create.submit import TaskSubmits
+from node.spec.toml import format_task_file
 from tests.node.running import RunningNode, wait_for_task
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -237,6 +238,21 @@ async def test_an_oversized_or_malformed_batch_is_refused(
 ) -> None:
     async with http.post("/v1/tasks/bulk", data=io.BytesIO(body), headers=headers) as response:
         assert response.status == status
+
+
+@pytest.mark.parametrize(
+    ("path", "media", "body"),
+    [
+        ("/v1/tasks", "application/json", encode_lines(VALID_TASK)),
+        ("/v1/tasks", "application/toml", format_task_file(VALID_TASK).encode()),
+        ("/v1/tasks/bulk", "application/x-ndjson", encode_lines(VALID_TASK, VALID_TASK)),
+    ],
+    ids=["json", "toml", "bulk"],
+)
+async def test_a_body_may_have_a_byte_order_mark(http: ClientSession, path: str, media: str, body: bytes) -> None:
+    async with http.post(path, data=b"\xef\xbb\xbf" + body, headers={"Content-Type": media}) as response:
+        assert response.ok
+        assert not (await response.json()).get("rejected")
 
 
 async def test_a_task_file_without_its_content_type_is_told_the_right_one(http: ClientSession) -> None:

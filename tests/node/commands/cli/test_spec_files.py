@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from collect_node.client.task_files import load_tasks
 from node.commands.terminal.failures import USAGE, CommandError
 from node.commands.terminal.spec_files import read_specs
 
@@ -16,6 +17,14 @@ from node.commands.terminal.spec_files import read_specs
 def test_standard_input_may_be_json_toml_or_yaml(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(text))
     assert read_specs("-") == [("-", {"source": {"plugin": "csv"}})]
+
+
+@pytest.mark.parametrize(("name", "text"), [("a.json", '{"name": "a\ufeff"}'), ("a.toml", 'name = "a\ufeff"')])
+def test_a_byte_order_mark_is_ignored(name: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / name
+    file.write_text(text, encoding="utf-8-sig")
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"\ufeff{text}"))
+    assert read_specs("-")[0][1] == read_specs(str(file))[0][1] == load_tasks(file)[0] == {"name": "a\ufeff"}
 
 
 def test_several_documents_are_labelled(tmp_path: Path) -> None:
