@@ -72,6 +72,8 @@ if TYPE_CHECKING:
 
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
+MAX_SURPLUS_RECORDS = 100
+"""Records of one batch that may become dead letters for lack of columns. More show that later ones will not fit."""
 _NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES})
 SPELLED_KINDS = frozenset({"boolean", "uuid", "date", *_NUMBER_KINDS, *types.TIMED_KINDS})
 """The kinds whose stored values a destination can turn into text."""
@@ -93,7 +95,15 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
     if all(map(names.__eq__, map(list, records))):
         values = list(chain.from_iterable(map(dict.values, records)))
         return {name: values[index :: len(names)] for index, name in enumerate(names)}
-    return {name: [record.get(name) for record in records] for name in dict.fromkeys(chain.from_iterable(records))}
+
+    # Visit only the values that exist: the records may have thousands of fields together, and each only a few.
+    columns: dict[str, list[Any]] = {
+        name: [None] * len(records) for name in dict.fromkeys(chain.from_iterable(records))
+    }
+    for index, record in enumerate(records):
+        for name, value in record.items():
+            columns[name][index] = value
+    return columns
 
 
 def describe_null_text(text: str) -> str:
@@ -465,12 +475,10 @@ class SchemaEvolution:
             Permanent: The source has changed a type in a way that the table cannot follow.
 
         """
+        self._refuse_surplus_fields(batch.records)
         columns = transpose_records(batch.records)
         fields = self._adopt_declared_fields(self._infer_open_fields(batch.schema, columns))
         self._source_names.update(columns)
-        if self._has_too_many_fields(columns):
-            reason = f"there are more than {MAX_FIELDS} fields; collect those with changing names as a list"
-            raise RecordsRefused([RecordError(max(batch.records, key=len), reason, code="column")])
         self._changed_values = {}
         self._require_distinct_columns(columns)
 
@@ -494,11 +502,31 @@ class SchemaEvolution:
         report_duplicate_keys(batch.records, parsed, self._context.count_changed_values)
         return converted
 
-    def _has_too_many_fields(self, names: Collection[str]) -> bool:
-        """Check whether these fields would give the destination more than `MAX_FIELDS` columns."""
+    def _refuse_surplus_fields(self, records: Sequence[Record]) -> None:
+        """Raise RecordsRefused for all records that would give the destination more than `MAX_FIELDS` columns.
+
+        Raises Permanent if there are many. Call it before the records are transposed, which takes quadratic time if
+        each has a field of its own.
+        """
+        names = records.table.column_names if isinstance(records, Columns) else set[str]().union(*records)
         if len(names) + len(self._columns) <= MAX_FIELDS:  # a shortcut
-            return False
-        return len({*map(self._fold_case, names), *self._columns}) > MAX_FIELDS
+            return
+        if len({*map(self._fold_case, names), *self._columns}) <= MAX_FIELDS:
+            return
+
+        self._source_names.update(names)
+        reason = f"there are more than {MAX_FIELDS:,} fields; collect those with changing names as a list"
+        taken = set(self._columns)
+        errors = []
+        for record in sorted(records, key=len):  # one wide record must not take the columns of all others
+            new = set(map(self._fold_case, record)) - taken
+            if len(taken) + len(new) > MAX_FIELDS:
+                errors.append(RecordError(record, reason, code="column"))
+            else:
+                taken |= new
+        if len(errors) > MAX_SURPLUS_RECORDS:
+            raise Permanent(f"the rows keep bringing new fields: {reason}", code="column")
+        raise RecordsRefused(errors)
 
     def _require_distinct_columns(self, names: Collection[str]) -> None:
         """Raise Permanent if two fields would be stored in one column."""

@@ -170,6 +170,23 @@ def test_a_column_of_the_replaced_rows_is_not_new(earlier: str, added: list[Noti
     assert [read_schema_change(text) for text in destination.changes] == added
 
 
+def test_all_records_without_room_for_their_fields_are_refused_at_once() -> None:
+    wide = dict.fromkeys(map(str, range(5001)), 1)
+    records = [wide, {"a": 1}, wide | {"b": 1}, {"b": 1}]
+    with pytest.raises(RecordsRefused) as caught:
+        Destination(Schema()).evolution.convert_batch(Batch("", records, 0, 1))
+    assert [error.record for error in caught.value.errors] == records[::2]
+    assert "more than 5,000 fields" in caught.value.errors[0].reason
+
+
+def test_rows_that_keep_bringing_new_fields_stop_the_run() -> None:
+    records = [{f"f{number}": 1} for number in range(50_000)]
+    with pytest.raises(Permanent, match="more than 5,000 fields"):
+        Destination(Schema()).evolution.convert_batch(Batch("", records, 0, 1))
+    converted = Destination(Schema()).evolution.convert_batch(Batch("", records[:2], 0, 1))
+    assert converted == {"f0": [1, None], "f1": [None, 1]}
+
+
 def test_a_declared_type_widens_its_column_and_says_so() -> None:
     table = Destination(build_schema(a="decimal(10,2)"))
     assert table.write(0.0049, declared="decimal(12,4)") == [Decimal("0.0049")]
