@@ -9,25 +9,26 @@ import contextlib
 import itertools
 import json
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, Any, cast
 
 import msgspec
 
-from collect_node._data.exact_json import from_json, has_long_numbers, parse_exact_number
+from collect_node._data.exact_json import MAX_EXPONENT, from_json, has_long_numbers, parse_exact_number
 from collect_node._data.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
 from collect_node._data.ordering import get_column
 from collect_node._plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node._plugin.options import about
 from collect_node._plugin.remedies import SetOption
 from collect_node.plugin import Permanent, Record, Rejected
-from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
+from plugins.files.formats.json_types import TypedJsonOptions
+from plugins.files.formats.special_numbers import SpecialNumberReader, SpecialNumberSource, may_have_special_number
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import (
     PARSE_ROWS,
     SAMPLE_RECORDS,
-    FileSource,
     FilterFactory,
     ReadResult,
 )
@@ -45,6 +46,10 @@ MAX_LIST_DEPTH = 3
 """How many objects may enclose a list that is suggested for the option `records`."""
 MAX_WRAPPER_KEYS = 20
 """An object with more keys holds data itself, and is not searched for such a list."""
+_NUMBER_OUT_OF_RANGE = (
+    f"a number is out of range: an exponent can be up to {MAX_EXPONENT:,}, and an integer can have "
+    f"{sys.get_int_max_str_digits():,} digits"
+)
 _LIST_MEMBER = re.compile(r'"([^".\\]+)"\s*:\s*\[\s*\{')
 _ID_KEY = re.compile(r"(?:^|_)(?:id|ID)$|[a-z]Id$")
 
@@ -68,6 +73,7 @@ class JsonScanner:
     """Scans the JSON text of a file, of which only a window is in memory.
 
     `duplicate_keys`: counts the records in which an object repeats a key. The reader resets it.
+    `has_special_numbers`: whether the text so far may have NaN or an infinity.
     """
 
     def __init__(self, stream: IO[bytes], name: str, encoding: str, first: bytes) -> None:
@@ -82,6 +88,7 @@ class JsonScanner:
         self._decode = _decode
         self._flat = True
         self.duplicate_keys = 0
+        self.has_special_numbers = False
 
     def peek_char(self) -> str:
         """Return the next character that is not whitespace; "" at the end."""
@@ -111,7 +118,8 @@ class JsonScanner:
                 if not self._fill_window():
                     raise self._build_syntax_error(error.msg, error.pos) from None
             except (NestedTooDeeply, RecursionError):
-                raise self._build_syntax_error(str(NestedTooDeeply(MAX_DOCUMENT_DEPTH))) from None
+                problem = f"{self._name}, character {self.offset}: {NestedTooDeeply(MAX_DOCUMENT_DEPTH)}"
+                raise Permanent(problem, code="source-damaged") from None
             else:
                 if end < len(self._text) or not self._fill_window():  # a number may continue in the next block
                     self._index = end
@@ -143,7 +151,7 @@ class JsonScanner:
             raise
         except ValueError:
             end = _decode_as_text(self._text, self._index)[1]
-            return Rejected(self._text[self._index : end], "a number is out of range"), end
+            return Rejected(self._text[self._index : end], _NUMBER_OUT_OF_RANGE), end
 
     def read_elements(self, limit: int) -> list[Any]:
         """Read the next elements of an array that are already in memory, but never its last element."""
@@ -208,16 +216,26 @@ class JsonScanner:
         self._text = self._text[self._index :] + more
         self._index = 0
         self._decode = _decode_exactly if has_long_numbers(self._text.encode("utf-8", "replace")) else _decode
+        self.has_special_numbers |= may_have_special_number(self._text)
         return bool(more) or not self._ended
 
     def _build_size_error(self, error: json.JSONDecodeError) -> Permanent:
         """Build the error for a value that has not ended within `MAX_LINE_BYTES`. It may wrap the list of rows."""
         member = _LIST_MEMBER.search(self._text, self._index, self._index + MIN_READ_BYTES)
-        is_damaged_early = error.pos - self._index < MAX_LINE_BYTES // 2
-        if member is None or is_damaged_early:
+        # The error of a string that does not end has the position of its start.
+        is_in_string = error.msg.startswith("Unterminated string")
+        if not is_in_string and error.pos - self._index < MAX_LINE_BYTES // 2:
             return self._build_syntax_error(error.msg, error.pos)
+
+        place = f"{self._name}, character {self.offset}"
+        limit = f"more than {MAX_LINE_BYTES:,} characters"
+        is_long_string = is_in_string and len(self._text) - error.pos > MAX_LINE_BYTES // 2
+        if member is None or is_long_string:
+            problem = f"this value has {limit}, which is the limit for a row"
+            remedy = "shorten its longest string, or close its quote" if is_long_string else "split it"
+            return Permanent(f"{place}: {problem}; {remedy}", code="source-damaged")
         return Permanent(
-            f"{self._name}, character {self.offset}: this object is too large for one row; if its list {member[1]} "
+            f"{place}: this object is too large for one row, with {limit}; if its list {member[1]} "
             f"has the rows, {SetOption('source.records', member[1])}",
             code="records",
         )
@@ -280,7 +298,7 @@ def _read_member_records(document: JsonScanner, path: Sequence[str], file_name: 
         )
 
 
-class JsonReader(TypedJsonReader):
+class JsonReader(SpecialNumberReader):
     """Reads the records of one file. Positions count them."""
 
     options: JsonOptions
@@ -305,6 +323,7 @@ class JsonReader(TypedJsonReader):
         chunk.scanned += len(values)
         chunk.duplicate_keys += self._document.duplicate_keys
         self._document.duplicate_keys = 0
+        self._has_special_numbers = self._document.has_special_numbers
         self.position += len(values)
         records = [value for value in values if isinstance(value, dict)]
         if len(records) < len(values) and self._reports_rejects:
@@ -371,10 +390,10 @@ def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> It
         yield from read_records_at_path(document, path, name)
 
 
-class JsonSource(FileSource[JsonOptions]):
+class JsonSource(SpecialNumberSource[JsonOptions]):
     """Rows of JSON documents: arrays, objects, or lists within them."""
 
-    defining_options = FileSource.defining_options | {"types", "records", "encoding"}
+    defining_options = SpecialNumberSource.defining_options | {"types", "records", "encoding"}
     Reader = JsonReader
     suffixes = (".json",)
     counts_records = True

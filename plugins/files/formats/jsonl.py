@@ -8,6 +8,8 @@ import codecs
 import contextlib
 import functools
 import io
+import json
+import re
 from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, cast
 
@@ -19,8 +21,9 @@ from collect_node._plugin.copies import CopyContext, RowSelection
 from collect_node._plugin.duplicate_keys import has_all_members, has_lost_member
 from collect_node._plugin.options import about
 from collect_node.plugin import Batch, Erasure, Record, RecordError
-from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
+from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
+from plugins.files.formats.special_numbers import SpecialNumberReader, SpecialNumberSource, may_have_special_number
 from plugins.files.reading.blocks import BlockReader, count_lines
 from plugins.files.reading.lines import BOM, join_blocks
 from plugins.files.reading.shards import Segment
@@ -32,6 +35,7 @@ from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """The errors raised for a line that is not a record."""
+_SPECIAL_NUMBER = re.compile(rb"NaN|-?Infinity")
 _decoder = msgspec.json.Decoder(Record)
 _decoder_exactly = msgspec.json.Decoder(Record, float_hook=parse_exact_number)
 
@@ -50,16 +54,33 @@ def _has_object_per_line(text: bytes, lines: int) -> bool:
     return inner == lines - 1
 
 
+def _decode_line(line: bytes) -> Record:
+    """Decode a line in UTF-8, which may have NaN and infinities. Raises one of `DECODE_ERRORS`."""
+    check_json_depth(line)
+    try:
+        return _decoder_exactly.decode(line)
+    except msgspec.DecodeError:
+        text = line.decode(errors="replace")
+        if not may_have_special_number(text):
+            raise
+
+    # Only the standard library reads such numbers, but it is less strict. So msgspec first checks all the rest.
+    _decoder_exactly.decode(_SPECIAL_NUMBER.sub(b"[ ]", line))
+    try:
+        return cast("Record", json.loads(text, parse_float=parse_exact_number))
+    except ValueError as error:
+        raise msgspec.DecodeError(str(error)) from None
+
+
 def _repeats_key(line: bytes) -> bool:
     """Check whether a line is a record in which an object repeats a key."""
     with contextlib.suppress(*DECODE_ERRORS):
         text = line.removeprefix(BOM)
-        check_json_depth(text)
-        return has_lost_member(_decoder_exactly.decode(text), text)
+        return has_lost_member(_decode_line(text), text)
     return False
 
 
-class JsonlReader(LineReader, TypedJsonReader, BlockReader):
+class JsonlReader(LineReader, SpecialNumberReader, BlockReader):
     format_name = "JSON Lines"
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
@@ -114,6 +135,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
             is_regular = _has_object_per_line(utf8, lines) and not may_have_deep_line(utf8)
             if is_regular and len(records := decoder.decode_lines(utf8)) == lines:
                 return records
+        self._has_special_numbers |= may_have_special_number(text.decode(self.encoding, "replace"))
         single = (self._parse_line(line, chunk) for line in split_lines(text, self.line_end))
         return [record for record in single if record is not None]
 
@@ -121,14 +143,13 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
         """Parse one line. Returns None for a blank or invalid line."""
         try:
             text = self._to_utf8(line.removeprefix(BOM))
-            check_json_depth(text)
-            return _decoder_exactly.decode(text) if text.strip() else None
+            return _decode_line(text) if text.strip() else None
         except DECODE_ERRORS as error:
             self.reject_line(line, str(error), chunk)
             return None
 
 
-class JsonlSource(LineSource[JsonlOptions]):
+class JsonlSource(LineSource[JsonlOptions], SpecialNumberSource[JsonlOptions]):
     """Rows of JSON Lines files, plain or compressed."""
 
     defining_options = LineSource.defining_options | {"types", "encoding"}
@@ -151,9 +172,7 @@ class JsonlSource(LineSource[JsonlOptions]):
         with input_file.open() as stream:
             stream.seek(whole)
             with contextlib.suppress(*DECODE_ERRORS):
-                line = stream.read(end - whole)
-                check_json_depth(line)
-                _decoder.decode(line)
+                _decode_line(stream.read(end - whole))
                 return end
         return whole
 

@@ -11,6 +11,7 @@ from collect_node._data.values import JSON_CLASSES, count_special_numbers, to_js
 from collect_node._plugin.duplicate_keys import report_duplicate_keys
 from collect_node.plugin import Batch, Columns, Record, Type
 
+NOT_FINITE_AS_TEXT = "NaN or infinity was stored as text"
 _SAME_IN_JSON = {*INTEGER_RANGES, "boolean", "text", "interval", "null"}
 _NOT_FINITE = frozenset({"nan", "inf", "-inf", "NaN", "Infinity", "-Infinity"})
 
@@ -35,7 +36,7 @@ def to_json_batch(batch: Batch, count_changed: Callable[[str, str, int], None] |
         if count_changed is None:
             continue
         if count := _count_not_finite(values, field.type):
-            count_changed(field.name, "NaN or infinity was stored as text", count)
+            count_changed(field.name, NOT_FINITE_AS_TEXT, count)
     return batch if records is batch.records else replace(batch, records=records)
 
 
@@ -55,7 +56,7 @@ def convert_inferred_fields(
             if type(value := record.get(name)) not in JSON_CLASSES:
                 record[name] = to_json_value(value)
                 if count := count_special_numbers(value):
-                    count_changed(name, "NaN or infinity was stored as text", count)
+                    count_changed(name, NOT_FINITE_AS_TEXT, count)
 
 
 def _are_json_values(values: Sequence[Any], declared: Type) -> bool:

@@ -100,3 +100,20 @@ async def test_the_cursor_may_be_a_nested_field(tmp_path: Path) -> None:
         kind = JsonSource if name == "x.json" else JsonlSource
         _, records, _ = await collect_run(kind, kind.Options(path=name), tmp_path, request)
         assert records == rows[-2:]
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        (json.dumps({"a": "x" * 2_000_000}), "more than 10,000 characters, which is the limit for a row; shorten"),
+        (json.dumps({"a": [1] * 1_000_000}), "more than 10,000 characters, which is the limit for a row; split"),
+        ('{"a": oops' + " " * 2_000_000, "not JSON"),
+    ],
+    ids=["string", "list", "damaged"],
+)
+async def test_a_huge_row_names_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, message: str
+) -> None:
+    monkeypatch.setattr(json_source, "MAX_LINE_BYTES", 10_000)
+    with pytest.raises(Permanent, match=message):
+        await read_json(tmp_path, f"[{row}]".encode())
