@@ -89,7 +89,7 @@ def parse_exact_number(text: str) -> float | Decimal:
             return value
         if abs(written.adjusted()) <= MAX_EXPONENT:
             return written
-    raise OutOfRange(f"the number {text[:40]} is out of range")
+    raise OutOfRange(f"the number {text[:40]} is out of range: an exponent can be up to {MAX_EXPONENT:,}")
 
 
 _decode_exactly = msgspec.json.Decoder(float_hook=parse_exact_number).decode

@@ -53,7 +53,7 @@ def _read_long(stream: IO[bytes]) -> int:
 
 def _read_exactly(stream: IO[bytes], size: int) -> bytes:
     if not 0 <= size <= MAX_BLOCK_BYTES:
-        raise ValueError(f"a block declares {size:,} bytes")
+        raise ValueError(f"a block declares {size:,} bytes, and the limit is {MAX_BLOCK_BYTES:,}")
     if len(data := stream.read(size)) < size:
         raise ValueError("it is truncated")
     return data
@@ -64,7 +64,7 @@ def _decompress_snappy(data: bytes) -> bytes:
 
     length = _read_long(io.BytesIO(data))  # Snappy's length has no sign
     if (size := 2 * length if length >= 0 else -2 * length - 1) > MAX_BLOCK_BYTES:
-        raise ValueError(f"a block declares {size:,} bytes")
+        raise ValueError(f"a block declares {size:,} bytes, and the limit is {MAX_BLOCK_BYTES:,}")
     content: bytes = pa.decompress(data[:-4], size, "snappy", asbytes=True)
     if zlib.crc32(content) != int.from_bytes(data[-4:]):
         raise ValueError("the checksum of a block is wrong")
@@ -109,6 +109,8 @@ class AvroFile:
 
     def decode_block(self, count: int, data: bytes, skip: int) -> Items:
         content = self._decompress(data)
+        if len(content) >= MAX_BLOCK_BYTES:  # the decompression stops there
+            raise ValueError(f"a block unpacks to the limit of {MAX_BLOCK_BYTES:,} bytes, or more")
         block = io.BytesIO(content)
         size = len(content) // count + 1
         for number in range(count):

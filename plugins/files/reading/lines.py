@@ -102,7 +102,7 @@ def read_blocks(
         pending_bytes += len(chunk) - cut
         if pending_bytes > MAX_LINE_BYTES:
             raise Permanent(
-                f"{name}: a line is longer than {MAX_LINE_BYTES} bytes; is this a text file?", code="source-damaged"
+                f"{name}: a line is longer than {MAX_LINE_BYTES:,} bytes; is this a text file?", code="source-damaged"
             )
         chunk = b""
 
