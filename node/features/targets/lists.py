@@ -40,12 +40,32 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     if spec.targets.values is not None:
         return await _add_page_ends(spec, build_targets(spec, spec.targets.values))
 
+    try:
+        targets = await _read_list_source(plugins)
+    except Permanent as error:
+        error.message, error.remedy = _point_at_list(error.message), _point_at_list(error.remedy)
+        error.args = (_point_at_list(str(error)),)
+        raise
+    return await _add_page_ends(spec, targets)
+
+
+def _point_at_list(message: str) -> str:
+    """Correct a remedy of the list's source, such as that for a title. The source takes itself for that of the task."""
+    return message.replace("--set source.", "--set targets.source.").replace(" in the source", " in targets.source")
+
+
+async def _read_list_source(plugins: JobPlugins) -> list[Target]:
     reader = _derive_list_plugins(plugins)
-    builder = ListBuilder(spec)
+    builder = ListBuilder(plugins.info.task_spec)
     async with reader.open_source() as source:
         request = reader.build_request()
         for plan in await source.plan(request):
-            batches = source.collect(CollectContext(request=replace(request, schema=source.schema), shard=plan))
+            context = CollectContext(request=replace(request, schema=source.schema), shard=plan)
+            if reader.info.task_spec.source.get("plugin") in ("json", "jsonl"):
+                # NaN must stay a number and fail its target, and not become the text "nan" in a request. Without a
+                # schema, these sources still yield rows.
+                context = CollectContext(request=request, shard=plan, accepts_columns=True)
+            batches = source.collect(context)
             try:
                 async for batch in batches:
                     check_batch_type(batch)
@@ -60,7 +80,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     for warning in reader.notices.pending.warnings:
         notice = (reader.notices.pending.notices or {}).get(warning, PLAIN_WARNING)  # a gap of the list stays one
         plugins.notices.report(notice.attach(f"the list of targets: {warning}"))
-    return await _add_page_ends(spec, builder.finish_list())
+    return builder.finish_list()
 
 
 async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[Target]:
