@@ -10,6 +10,7 @@ import functools
 import io
 import json
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from typing import IO, Annotated, cast
 
@@ -59,7 +60,9 @@ def _decode_line(line: bytes) -> Record:
     check_json_depth(line)
     try:
         return _decoder_exactly.decode(line)
-    except msgspec.DecodeError:
+    except msgspec.DecodeError as error:
+        if str(error).startswith("Integer value out of range"):
+            raise msgspec.DecodeError(f"{error}: it can have {sys.get_int_max_str_digits():,} digits") from None
         text = line.decode(errors="replace")
         if not may_have_special_number(text):
             raise

@@ -102,6 +102,14 @@ async def test_the_cursor_may_be_a_nested_field(tmp_path: Path) -> None:
         assert records == rows[-2:]
 
 
+@pytest.mark.parametrize("source_class", [JsonSource, JsonlSource])
+@pytest.mark.parametrize(("number", "limit"), [("1" * 4301, "4,300 digits"), ("1e7000", "6,144")], ids=["int", "float"])
+async def test_a_huge_number_names_the_limit(tmp_path: Path, source_class: Any, number: str, limit: str) -> None:
+    (tmp_path / "x.json").write_text(f'{{"a": 1}}\n{{"a": {number}}}\n')
+    _, _, (letter,) = await collect_run(source_class, source_class.Options(path="x.json"), tmp_path)
+    assert limit in letter.reason
+
+
 @pytest.mark.parametrize(
     ("row", "message"),
     [
