@@ -100,3 +100,28 @@ async def test_the_cursor_may_be_a_nested_field(tmp_path: Path) -> None:
         kind = JsonSource if name == "x.json" else JsonlSource
         _, records, _ = await collect_run(kind, kind.Options(path=name), tmp_path, request)
         assert records == rows[-2:]
+
+
+@pytest.mark.parametrize("source_class", [JsonSource, JsonlSource])
+@pytest.mark.parametrize(("number", "limit"), [("1" * 4301, "4,300 digits"), ("1e7000", "6,144")], ids=["int", "float"])
+async def test_a_huge_number_names_the_limit(tmp_path: Path, source_class: Any, number: str, limit: str) -> None:
+    (tmp_path / "x.json").write_text(f'{{"a": 1}}\n{{"a": {number}}}\n')
+    _, _, (letter,) = await collect_run(source_class, source_class.Options(path="x.json"), tmp_path)
+    assert limit in letter.reason
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        (json.dumps({"a": "x" * 2_000_000}), "more than 10,000 characters, which is the limit for a row; shorten"),
+        (json.dumps({"a": [1] * 1_000_000}), "more than 10,000 characters, which is the limit for a row; split"),
+        ('{"a": oops' + " " * 2_000_000, "not JSON"),
+    ],
+    ids=["string", "list", "damaged"],
+)
+async def test_a_huge_row_names_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, row: str, message: str
+) -> None:
+    monkeypatch.setattr(json_source, "MAX_LINE_BYTES", 10_000)
+    with pytest.raises(Permanent, match=message):
+        await read_json(tmp_path, f"[{row}]".encode())
