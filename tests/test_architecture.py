@@ -691,7 +691,7 @@ SEARCH_METHODS = {
     "rpartition", "search", "split", "startswith", "sub",
 }  # fmt: skip
 FOREIGN_PHRASES = {
-    " does not exist", "certificate verify failed", "verify failed", "no such table",
+    " does not exist", "certificate verify failed", "verify failed", "no such table", "too big",
     "out of range", "value in", "zero date", "Connect to ", " is larger than ", "limit exceeded",
 }  # fmt: skip
 """These are searched in the messages of a database or a library. Some message of ours happens to have them too."""

@@ -15,6 +15,7 @@ import contextlib
 import json
 import shlex
 from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 
 import msgspec
 
@@ -56,6 +57,19 @@ def use_wording(templates: dict[str, str]) -> Iterator[None]:
         wording.maps.remove(templates)
 
 
+_source_key = ContextVar("source_key", default="source")
+
+
+@contextlib.contextmanager
+def place_source(key: str) -> Iterator[None]:
+    """Word remedies for a source that has this key in the task file, such as `targets.source`, during the block."""
+    token = _source_key.set(key)
+    try:
+        yield
+    finally:
+        _source_key.reset(token)
+
+
 class Phrase(msgspec.Struct, frozen=True):
     """A part of a message that an interface may word differently.
 
@@ -89,12 +103,14 @@ class SetOption(msgspec.Struct, frozen=True):
     text: str = ""
 
     def __str__(self) -> str:
+        name, option, place = self.name, self.name.removeprefix("source."), ""
+        if option != name:
+            source = _source_key.get()
+            name, place = f"{source}.{option}", " in the source" if source == "source" else f" in {source}"
         value = json.dumps(self.value, ensure_ascii=False)
-        values = {"setting": shlex.quote(f"{self.name}={self.value if isinstance(self.value, str) else value}")}
-        option = self.name.removeprefix("source.")
-        place = " in the source" if option != self.name else ""
+        values = {"setting": shlex.quote(f"{name}={self.value if isinstance(self.value, str) else value}")}
         text = self.text or f"set {option} = {value}{place}"
-        return str(Phrase(self.name if self.name in wording else "set", text, values))
+        return str(Phrase(name if name in wording else "set", text, values))
 
 
 class Rerun(msgspec.Struct, frozen=True):

@@ -75,6 +75,7 @@ class ListBuilder:
         self._public_params = {name.lower() for name in spec.targets.public_params}
         self._has_ids = False
         self._has_respelled_ids = False
+        self._column_below_title = ""
         self._version = spec.targets.version
         self._has_version = False
         self._last_fields: Iterable[str] = ()
@@ -94,6 +95,9 @@ class ListBuilder:
             return
         if row.keys() == {LINE_FIELD}:
             row = dict.fromkeys((DEFAULT_KEY, "url", LINE_FIELD), str(row[LINE_FIELD]).strip())
+        elif len(row) == 1 and not (row := self._skip_title(row)):
+            self._rows += 1
+            return
 
         try:
             row, key = self._match_columns(row)
@@ -117,6 +121,23 @@ class ListBuilder:
         if self._targets.setdefault(name, target) != target:
             self._targets[name] = Target(name, error="the list has it twice, with different values; remove one")
         self._count_row(target)
+
+    def _skip_title(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Name the only column of a list by its true header; the row of that header becomes empty.
+
+        A reader cannot tell the title of one column from its header, but the fields that the task needs can.
+        """
+        ((name, value),) = row.items()
+        if self._column_below_title:
+            return {self._column_below_title: value}
+        if self._targets:
+            return row
+        wanted = {field.casefold() for field in (self._key, *self._required)}
+        if name.strip().casefold() in wanted or str(value).strip().casefold() not in wanted:
+            return row
+        self._column_below_title = str(value)
+        self._errors.clear()  # they were further lines of the title
+        return {}
 
     def _add_version(self, target: Target, row: Mapping[str, Any], field: str) -> None:
         """An item that is listed twice with different versions has changed between two pages. It gets a third one."""

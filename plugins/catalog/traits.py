@@ -26,6 +26,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         has_optional_scopes: The sink keeps the rows of each target apart only if the task asks for that.
         is_file: It is a format of plain files.
         is_streamable: Its files can be printed one after the other, and still form a valid whole.
+        reads_special_numbers: The source reads NaN and the infinities in JSON, which are texts unless rows are typed.
         escapes_formulas: The sink escapes the formulas in a single file, unless its option `exact` is set.
         has_sheets: One file holds several tables, of which the option `sheet` chooses one.
         is_lake: It is a format of tables that are folders.
@@ -60,6 +61,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     has_optional_scopes: bool = False
     is_file: bool = False
     is_streamable: bool = False
+    reads_special_numbers: bool = False
     escapes_formulas: bool = False
     has_sheets: bool = False
     is_lake: bool = False
@@ -95,10 +97,10 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "mysql-changes": PluginTraits(has_safe_errors=True),
         "mongodb": PluginTraits(discovers_views=True, stores_documents=True, has_optional_scopes=True),
         "kafka": PluginTraits(stores_documents=True),
-        **dict.fromkeys(("avro", "json", "lines"), PluginTraits(is_file=True)),
+        **dict.fromkeys(("avro", "lines", "xml"), PluginTraits(is_file=True)),
         "csv": PluginTraits(is_file=True, escapes_formulas=True),
-        "xml": PluginTraits(is_file=True),
-        "jsonl": PluginTraits(is_file=True, is_streamable=True),
+        "json": PluginTraits(is_file=True, reads_special_numbers=True),
+        "jsonl": PluginTraits(is_file=True, is_streamable=True, reads_special_numbers=True),
         "excel": PluginTraits(is_file=True, has_sheets=True),
         "parquet": PluginTraits(is_file=True, slow_imports=("plugins.files.formats.parquet_tables",)),
         "delta": PluginTraits(is_lake=True, path_escape="~"),

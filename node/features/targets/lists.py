@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.notices import PLAIN_WARNING
+from collect_node._plugin.remedies import place_source
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -27,6 +28,7 @@ from node.spec.targets import (
     list_login_secrets,
     render_task,
 )
+from plugins.catalog.traits import TRAITS
 from plugins.http.page_tasks import detects_next_page, find_page_ends, read_page_numbers
 from plugins.shared.records.json_batches import to_json_batch
 
@@ -40,18 +42,9 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     if spec.targets.values is not None:
         return await _add_page_ends(spec, build_targets(spec, spec.targets.values))
 
-    try:
+    with place_source("targets.source"):
         targets = await _read_list_source(plugins)
-    except Permanent as error:
-        error.message, error.remedy = _point_at_list(error.message), _point_at_list(error.remedy)
-        error.args = (_point_at_list(str(error)),)
-        raise
     return await _add_page_ends(spec, targets)
-
-
-def _point_at_list(message: str) -> str:
-    """Correct a remedy of the list's source, such as that for a title. The source takes itself for that of the task."""
-    return message.replace("--set source.", "--set targets.source.").replace(" in the source", " in targets.source")
 
 
 async def _read_list_source(plugins: JobPlugins) -> list[Target]:
@@ -61,7 +54,7 @@ async def _read_list_source(plugins: JobPlugins) -> list[Target]:
         request = reader.build_request()
         for plan in await source.plan(request):
             context = CollectContext(request=replace(request, schema=source.schema), shard=plan)
-            if reader.info.task_spec.source.get("plugin") in ("json", "jsonl"):
+            if TRAITS[reader.info.source].reads_special_numbers:
                 # NaN must stay a number and fail its target, and not become the text "nan" in a request. Without a
                 # schema, these sources still yield rows.
                 context = CollectContext(request=request, shard=plan, accepts_columns=True)

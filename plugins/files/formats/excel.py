@@ -123,7 +123,7 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
                     _refuse_delimited_text(block, input_file.name)
                 workbook.write(block)
                 if workbook.tell() > excel_process.MAX_UNPACKED_BYTES:
-                    raise _build_workbook_error(input_file.name, excel_process.TOO_LARGE)
+                    raise _build_workbook_error(input_file.name, excel_process.UNPACKS_TOO_LARGE)
 
         workbook.seek(0)
         command = [sys.executable, "-P", excel_process.__file__, action, sheet]
@@ -131,6 +131,9 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
             subprocess.run(  # noqa: S603 -- our own program
                 command, stdin=workbook, stdout=output, stderr=subprocess.DEVNULL, timeout=PARSE_TIMEOUT, check=True
             )
+        except subprocess.TimeoutExpired:
+            reason = f"parsing it takes longer than the limit of {PARSE_TIMEOUT / 60:g} minutes; save the sheet as CSV"
+            raise _build_workbook_error(input_file.name, reason) from None
         except subprocess.SubprocessError:
             raise _build_workbook_error(input_file.name, f"it is damaged, or {excel_process.TOO_LARGE}") from None
         yield output

@@ -39,7 +39,11 @@ MERGED_ROWS = 1000
 """Merged cells matter only in a header, so those further down are not reported."""
 NO_RESULT = "\ufdd0"
 """Replaces the missing result of a formula. It is a noncharacter, so no text contains it."""
-TOO_LARGE = "it needs too much memory; delete cells that are very far apart from the table, or save the sheet as CSV"
+TOO_LARGE = (
+    f"it needs more memory than the limit of {MIN_MEMORY_BYTES >> 30} to {MAX_MEMORY_BYTES >> 30} GiB, which grows "
+    "with the file; delete cells that are very far apart from the table, or save the sheet as CSV"
+)
+UNPACKS_TOO_LARGE = f"it is larger than the limit of {MAX_UNPACKED_BYTES >> 30} GiB, unpacked; save the sheet as CSV"
 
 _TEMPORAL_PARSERS: dict[str, Callable[[Any], Any]] = {
     "date": dt.date.fromisoformat,
@@ -113,8 +117,11 @@ def _rewrite_package(data: bytes, rewrite: Callable[[str, bytes], bytes]) -> byt
     result = io.BytesIO()
     with zipfile.ZipFile(io.BytesIO(data)) as package, zipfile.ZipFile(result, "w") as copy:
         size = sum(part.file_size for part in package.infolist())
-        if size > min(MAX_UNPACKED_BYTES, max(MIN_BOMB_BYTES, MAX_COMPRESSION_RATIO * len(data))):
-            raise ValueError(f"its {len(data):,} bytes unpack to {size:,}, so it may be a zip bomb")
+        if size > max(MIN_BOMB_BYTES, MAX_COMPRESSION_RATIO * len(data)):
+            ratio = f"more than the limit of {MAX_COMPRESSION_RATIO} times as many"
+            raise ValueError(f"its {len(data):,} bytes unpack to {size:,}, {ratio}, so it may be a zip bomb")
+        if size > MAX_UNPACKED_BYTES:
+            raise ValueError(UNPACKS_TOO_LARGE)
         for part in package.infolist():
             with package.open(part) as content:
                 copy.writestr(part.filename, rewrite(part.filename, content.read(part.file_size + 1)))

@@ -326,3 +326,13 @@ def test_the_version_matches_in_any_case_and_keeps_the_key() -> None:
 def test_two_spellings_of_a_column_are_refused() -> None:
     with pytest.raises(Permanent, match="'ID' and 'Id' both match 'id'"):
         build_targets(build_list_task("{target.id}"), [{"ID": 1, "Id": 2}])
+
+
+def test_a_title_above_a_single_column_is_skipped() -> None:
+    rows = [{"Our customers": value} for value in ("as of January", "ID", "7", "id")]
+    targets = [Target("7", {"id": "7"}), Target("id", {"id": "id"})]
+    assert build_targets(build_list_task("{target.id}"), rows) == targets
+
+
+def test_a_first_value_that_equals_its_header_is_a_target() -> None:
+    assert build_targets(build_list_task("{target.id}"), [{"ID": "id"}]) == [Target("id", {"id": "id"})]

@@ -316,3 +316,17 @@ def test_an_empty_list_is_nothing_to_do(file: str, full: str, empty: str, mode: 
     assert (result.rows, result.targets, result.warnings) == (0, 0, [])
     assert copy(SHOPS, "all.db", table="t", targets=[], write_mode="replace").rows == 0
     assert read_rows() == ["a5"]
+
+
+@pytest.mark.parametrize("text", ["Our shops\nID\na\nb\n", "Our shops\n\nID,Size\na,1\nb,2\n"])
+def test_a_list_may_have_a_title(text: str) -> None:
+    Path("list.csv").write_text(text)
+    assert read_result(SHOPS, "all.db", *LIST).failed_targets == {}
+    assert read_rows() == ["a5", "b1"]
+
+
+def test_a_remedy_for_the_list_names_the_source_of_the_list() -> None:
+    Path("list.csv").write_text("Our shops,\nid,size\na,1\nb,2\n")
+    assert "--set targets.source.skip_lines=1" in run_copy(SHOPS, "all.db", *LIST).stderr
+    read_result(SHOPS, "all.db", *LIST, "--set", "targets.source.skip_lines=1")
+    assert read_rows() == ["a5", "b1"]
