@@ -27,8 +27,9 @@ async def test_the_fields_and_types_of_csv_files_are_discovered(tmp_path: Path) 
         "id;zip;price;sold;at;name;void\n1;01067;1.234,5;31.01.2024;2024-01-31T10:00Z;Ulm;\n2;89073;2,5;28.02.2024;;3;\n"
     )
     (stream,) = await (await make_source(tmp_path, CsvSource, "*.csv")).discover()
-    texts = dict.fromkeys(["empty", "zip", "price", "sold", "name", "void"], "text")
-    assert (stream.name, list_types(stream)) == ("*.csv", {"id": "int64", "at": "timestamp", **texts})
+    texts = dict.fromkeys(["empty", "zip", "name", "void"], "text")
+    typed = {"id": "int64", "price": "decimal(18,1)", "sold": "date", "at": "timestamp"}
+    assert (stream.name, list_types(stream)) == ("*.csv", typed | texts)
 
 
 async def test_the_types_of_json_fields_are_discovered(tmp_path: Path) -> None:

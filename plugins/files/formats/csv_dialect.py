@@ -209,8 +209,10 @@ def _is_spaced(lines: Sequence[str], delimiter: str, options: CsvOptions, known_
 
     A copy that has begun with or without such spaces in its names goes on in the same way.
     """
-    header = next((line for line in lines if delimiter in line and line.strip(f"{delimiter} \r\n")), "")
-    if f"{delimiter} " not in header:
+    filled = (line for line in lines if line.strip(f"{delimiter} \r\n"))
+    header = next((line for line in filled if delimiter in line), "")
+    is_sentence = delimiter not in next(filled, delimiter)  # in a file with one column
+    if f"{delimiter} " not in header or is_sentence:
         return False
 
     # Without the quoted texts, each remaining delimiter separates two fields.

@@ -2,66 +2,19 @@
 
 import gzip
 import json
-import re
-import tomllib
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import openpyxl
 import pytest
 
-from collect_node._plugin.outcomes import NoticeRules
-from collect_node.plugin import CollectContext, Permanent
-from collect_node.plugin.testing import FolderRoots, check_source, make_context
+from collect_node.plugin.testing import FolderRoots, check_source
 from plugins.files.formats import json as json_source
 from plugins.files.formats.csv import CsvSource
-from plugins.files.formats.excel import ExcelSource
-from plugins.files.formats.json import JsonSource
-from plugins.shared.options.decoding import decode_options
-from tests.plugins.sample_data import make_request
+from tests.plugins.files.outcomes import Outcome, read_file, write_rows, write_sheet
 from tests.support.bank_statements import FOOTER, HEADER, TITLE, make_table, parse_table
-from tests.support.plugin_contexts import change_context
 
 UNITS = ",,,EUR,2002=100\n"
 FOOTNOTES = '\n\nFootnotes:\n1,"A "basket", of goods"\n2,"Revised"\n'
-
-
-@dataclass
-class Outcome:
-    records: list[Any] = field(default_factory=list)
-    reasons: list[str] = field(default_factory=list)
-    warnings: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
-    error: str = ""
-
-    @property
-    def hints(self) -> dict[str, Any]:
-        """The options that the messages suggest."""
-        text = " ".join([self.error, *self.warnings, *self.notes, *self.reasons])
-        settings = set(re.findall(r"set (\S+ = (?:\[.*?\]|\S+)) in the source", text))
-        settings.update(f"encoding = {name}" for name in re.findall('probably to (".*?")', text))
-        return tomllib.loads("\n".join(settings))
-
-
-async def read_file(path: Path, stream: str = "", dismiss: str = "", **options: Any) -> Outcome:
-    plugin: Any = {".json": JsonSource, ".xlsx": ExcelSource}.get(path.suffix, CsvSource)
-    outcome, source = Outcome(), plugin()
-    request = make_request(stream=stream, hints={"shards": 3})
-    chosen = decode_options(plugin.Options, {"path": path.name, **options})
-    context = make_context(chosen, roots=FolderRoots(path.parent))
-    context = change_context(context, notice_rules=NoticeRules([dismiss] if dismiss else []))
-    await source.initialize(change_context(context, warn=outcome.warnings.append, note=outcome.notes.append))
-    try:
-        for plan in await source.plan(request):
-            async for batch in source.collect(CollectContext(request=request, shard=plan)):
-                outcome.records += batch.records
-                outcome.reasons += [letter.reason for letter in batch.rejected]
-    except Permanent as error:
-        outcome.error = str(error)
-    await source.shutdown()
-    outcome.notes = list(dict.fromkeys(outcome.notes))
-    return outcome
 
 
 @pytest.mark.parametrize("name", ["x.csv", "x.csv.gz"])
@@ -182,16 +135,6 @@ GROUPS: list[Any] = [["Region", 2023, None, 2024], [None, "Q1", "Q2", "Q1", "Q2"
 GROUPED = [{"Region": "North", "2023 Q1": 1, "2023 Q2": 2, "2024 Q1": 3, "2024 Q2": 4}]
 
 
-def write_sheet(path: Path, rows: list[Any], merges: str = "") -> Path:
-    workbook: Any = openpyxl.Workbook()
-    for row in rows:
-        workbook.active.append(row)
-    for cells in merges.split():
-        workbook.active.merge_cells(cells)
-    workbook.save(path)
-    return path
-
-
 @pytest.mark.slow
 async def test_a_merged_header_below_a_title_is_found(tmp_path: Path) -> None:
     rows = [["Sales"], *GROUPS, ["Total", 1, 2, 3, 4], [], ["Source: us"]]
@@ -221,13 +164,6 @@ async def test_merged_cells_among_the_data_are_no_header(tmp_path: Path) -> None
     rows: list[Any] = [["team", "name", "goals"], ["red", "Ada", None], [None, "Bob", 2], ["blue", None, 2]]
     outcome = await read_file(write_sheet(tmp_path / "x.xlsx", rows, "A2:A3"), sheet="")
     assert outcome == Outcome([dict(zip(rows[0], row, strict=True)) for row in rows[1:]])
-
-
-def write_rows(path: Path, rows: list[Any]) -> Path:
-    if path.suffix == ".xlsx":
-        return write_sheet(path, rows)
-    path.write_text("".join(",".join(map(str, row)) + "\n" for row in rows))
-    return path
 
 
 @pytest.mark.parametrize("name", ["x.csv", pytest.param("x.xlsx", marks=pytest.mark.slow)])

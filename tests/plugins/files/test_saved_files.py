@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from collect_node.plugin import Permanent
 from plugins.files.formats.csv import CsvSource
-from tests.plugins.files.test_layout import read_file, write_rows
+from tests.plugins.files.outcomes import read_file, write_rows
 from tests.plugins.files.typed_copy import copy_to_parquet
 
 FORMATS = ["x.csv", pytest.param("x.xlsx", marks=pytest.mark.slow)]
