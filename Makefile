@@ -105,10 +105,9 @@ servers: .venv-clickhouse/ready .venv-django/ready .venv-frames/ready .venv-open
 	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory=$(abspath $(@D))/libs
 	@touch $@
 
-# openapi-typescript needs TypeScript 5.
-.node-servers/ready: Makefile
-	npm install --prefix $(@D) --loglevel error --no-save --no-package-lock --ignore-scripts --no-audit --no-fund oidc-provider@9.17.0 azurite@3.38.0 axe-core@4.14.2 \
-		openapi-typescript@7.13.0 openapi-fetch@0.17.0 typescript@5.9.3
+.node-servers/ready: tests/support/npm/package.json tests/support/npm/package-lock.json
+	mkdir -p $(@D) && cp $^ $(@D)
+	npm ci --prefix $(@D) --loglevel error --ignore-scripts --no-audit --no-fund
 	@touch $@
 
 servers-npm: .node-servers/ready
