@@ -67,7 +67,7 @@ REPEATED_FILE = _define_doubt("repeated-file", "a file has rows that the task ha
 EMPTY_FILE = _define_doubt("empty-file", "one of several files is empty, but had rows in the earlier result")
 PARTIAL_FILE = _define_doubt("partial-file", "a file is incomplete, or its copied part has changed")
 UNCLEAR_LAYOUT = _define_doubt("unclear-layout", "the table in a file seems to begin or to end in another row")
-MISREAD_NUMBERS = _define_doubt("misread-numbers", "earlier runs have read separators of thousands as decimal points")
+MISREAD_NUMBERS = _define_doubt("misread-numbers", "separators of thousands may be read as decimal points")
 UNCOMPUTED_FORMULAS = _define_doubt("uncomputed-formulas", "a workbook has formulas without a stored result")
 NEWER_METADATA = _define_doubt("newer-metadata", "an Iceberg table has a newer version than its hint file names")
 

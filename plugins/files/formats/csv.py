@@ -25,15 +25,15 @@ from collect_node.plugin import (
 )
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import CsvReader
-from plugins.files.formats.csv_types import LayoutPlan, list_planned_layouts
+from plugins.files.formats.csv_types import LayoutPlan, doubt_thousandths, list_planned_layouts
 from plugins.files.reading.casts import build_declared_cast, declare_fields
 from plugins.files.reading.inference import infer_text_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
-from plugins.files.reading.local_layouts import infer_layouts, may_have_layout
+from plugins.files.reading.local_layouts import find_decimal_marks, infer_layouts, may_have_layout, may_have_thousands
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource, FilterFactory
 from plugins.files.stores.inputs import InputFile
-from plugins.shared.records.formats import STANDARD, compile_layout
+from plugins.shared.records.formats import POINT, STANDARD, compile_layout
 
 MIN_SCAN_BYTES = 1 << 23
 """From this size on, it pays to import pyarrow to find the ends of records."""
@@ -98,6 +98,8 @@ class CsvSource(FileSource[CsvOptions]):
         plan = self._plan_layouts(segments, self._layouts, request)
         if plan.misread and not request.replaces_rows:
             self.context.report(plan.describe_misread_columns())
+        if plan.doubt:
+            self.context.report(plan.doubt)
         for note in plan.list_notes():
             self.context.report(note)
         self.schema, self._layouts = plan.schema, plan.remembered
@@ -132,14 +134,25 @@ class CsvSource(FileSource[CsvOptions]):
         inferred = {field.name: field.type for field in schema.fields if field.inferred and field.name in columns}
         declared = self._list_declared_layouts(segments)
         texts = (columns[name] for name, kind in inferred.items() if kind == types.TEXT)
-        if not (remembered or declared or any(map(may_have_layout, texts))):
+        grouped = [name for name, kind in inferred.items() if kind != types.TEXT and may_have_thousands(columns[name])]
+        if not (remembered or declared or grouped or any(map(may_have_layout, texts))):
             return plan
 
         nulls = {None, *options.null_texts}
         samples = {name: set(columns[name]) - nulls for name in inferred}
         layouts = infer_layouts(samples, remembered={**remembered, **options.formats}, declared=declared)
         plan.apply_layouts(layouts, self._ask_for_uses(request, layouts.columns.keys() - remembered.keys()))
+
+        unsure = [name for name in grouped if name not in layouts.columns and name not in layouts.unclear]
+        is_shown = find_decimal_marks(samples.values()) or POINT in declared
+        if unsure and not is_shown and self._may_have_decimal_commas(segments[0]):
+            plan.doubt = doubt_thousandths(self._ask_for_uses(request, unsure))
         return plan
+
+    def _may_have_decimal_commas(self, segment: Segment) -> bool:
+        with contextlib.suppress(Permanent), contextlib.closing(self._open_reader(segment)) as reader:
+            return reader.delimiter != ","
+        return False
 
     def _list_declared_layouts(self, segments: Sequence[Segment]) -> set[str]:
         """Return the layouts that the columns with a type have in the first file, unless they are standard."""

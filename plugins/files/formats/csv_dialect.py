@@ -218,7 +218,7 @@ def _is_spaced(lines: Sequence[str], delimiter: str, options: CsvOptions, known_
     # Without the quoted texts, each remaining delimiter separates two fields.
     quote = re.escape(options.quotechar)
     unquote = re.compile(f"{quote}[^{quote}]*{quote}" if quote else "(?!)").sub
-    tight = re.compile(rf"(?m)^(?=.*[^\s{re.escape(delimiter)}]).*{re.escape(delimiter)}[^\s]")
+    tight = re.compile(rf"(?m)^(?=.*[^\s{re.escape(delimiter)}]).*{re.escape(delimiter)}[^\s{re.escape(delimiter)}]")
     if tight.search(unquote("x", header)) or delimiter not in unquote("x", header):
         return False
 

@@ -130,8 +130,10 @@ class CsvReader(BlockReader):
         self._doubt_units(sample)
 
         options = self.options
-        reaches_end = not self._input_file.is_plain or segment.end is None or segment.end >= self._input_file.size
-        self._seeks_total = options.skip_footer is None and reaches_end and len(self.columns) > 1
+        size = self._input_file.size
+        self._rest = Segment(self._input_file, segment.end if self._input_file.is_plain and segment.end else size, size)
+        is_near_end = not self._input_file.is_plain or self._rest.size < MAX_FOOTER_BYTES
+        self._seeks_total = options.skip_footer is None and is_near_end and len(self.columns) > 1
         # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
@@ -188,6 +190,10 @@ class CsvReader(BlockReader):
         self._convert_rows(self._drop_total(rows, chunk) if self._seeks_total and not error else rows, chunk)
         if error:
             self._reject_line(error, chunk)
+
+    @property
+    def delimiter(self) -> str:
+        return self._dialect.file_delimiter
 
     def list_spaced_names(self) -> list[str]:
         """Return the names after the first one with their space, if each has one in the header."""
@@ -279,11 +285,14 @@ class CsvReader(BlockReader):
         if (candidate := self._find_possible_total(rows)) is None:
             return rows
         index, above = candidate
-        below = [*rows[index + 1 :], *self._peek_rows()]
+        below = [*rows[index + 1 :], *self.peek_rows()]
+        if self._input_file.is_plain and self._rest.size > 0:  # another shard has the rest of the footer
+            with contextlib.closing(CsvReader(self._rest, self.options, known_columns=self._known_columns)) as reader:
+                below += reader.peek_rows()
         if totals.find_last_full_row(below) is not None:
             return rows
 
-        verdict = totals.judge_total(self._dialect.spell_nulls(rows[index]), above, self._read_whole_table())
+        verdict = totals.judge_total(self._dialect.spell_nulls(rows[index]), above, below, self._read_whole_table())
         has_remarks = any(count_cells(row) and not self._is_comment(row[0]) for row in below)
         if verdict is totals.Verdict.TOTAL and not has_remarks:
             if self._reports_rejects:
@@ -320,7 +329,7 @@ class CsvReader(BlockReader):
                 raise Permanent(f"{error}; also {others}", code=error.code) from None
             raise
         self._parse_rows(self.options.skip_below_header or 0)
-        return self._peek_rows()
+        return self.peek_rows()
 
     def _open_text(self) -> None:
         """Recognise the dialect and go to the header."""
@@ -416,7 +425,7 @@ class CsvReader(BlockReader):
                 code="header",
             )
 
-    def _peek_rows(self) -> list[list[str]]:
+    def peek_rows(self) -> list[list[str]]:
         """Peek at the first rows without consuming them."""
         self._text.set_mark()
         rows: list[list[str]] = []

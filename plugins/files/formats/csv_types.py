@@ -36,6 +36,7 @@ class LayoutPlan:
     Attributes:
         remembered: The layouts for later runs.
         misread: The columns in which earlier runs have taken a separator of thousands for a decimal point.
+        doubt: This run may do so.
 
     """
 
@@ -45,6 +46,7 @@ class LayoutPlan:
         self._unclear: dict[str, list[str]] = {}
         self.remembered = dict(remembered)
         self.misread: list[str] = []
+        self.doubt: NoticeText | None = None
 
     @property
     def schema(self) -> Schema:
@@ -109,6 +111,28 @@ class LayoutPlan:
             "stored such a value as 1.2"
         )
         return MISREAD_NUMBERS.attach(problem, ("to correct the copy, ", Rerun()))
+
+
+def doubt_thousandths(uses: Mapping[str, ColumnUse]) -> NoticeText | None:
+    """Doubt values such as 1.200 for columns that were made for other numbers. Nothing in the file shows their layout.
+
+    The earlier rows may be from a file with another name, whose layouts only its own copy remembers.
+    """
+    for name, use in uses.items():
+        if use.stored and _lacks_thousandths(use.stored):
+            settings = {format_key("types", name): "number", format_key("formats", name): COMMA}
+            problem = (
+                f"{name}: a value such as 1.200 may be 1200 or 1.2, and the sink has no number with three decimals"
+            )
+            remedy = f"for 1200, {format_settings(settings)}. For 1.2, the format is {POINT}"
+            return MISREAD_NUMBERS.attach(problem, remedy)
+    return None
+
+
+def _lacks_thousandths(stored: Type) -> bool:
+    return stored.kind in types.INTEGER_RANGES or (
+        stored.kind == "decimal" and bool(stored.precision) and (stored.scale or 0) < 3
+    )
 
 
 def _may_have_thousandths(stored: Type) -> bool:

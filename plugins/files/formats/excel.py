@@ -359,7 +359,7 @@ class ExcelReader(SequenceReader):
         if not totals.may_be_total(tail[index], above):
             return False
 
-        verdict = totals.judge_total(tail[index], above, filter(None, self._read_sheet_rows(sheet)))
+        verdict = totals.judge_total(tail[index], above, tail[index + 1 :], filter(None, self._read_sheet_rows(sheet)))
         option = self._name_option("skip_footer", sheet)
         count = _count_filled_rows(tail[index:])
         if verdict is totals.Verdict.TOTAL and count == 1:

@@ -35,6 +35,8 @@ _METADATA = re.compile(
     r"|properties|settings|schema|signature|generator|generated|created|source|sender|receiver|recipient)",
     re.IGNORECASE,
 )
+_CELLS = frozenset({"field", "column", "col", "cell", "value"})
+"""Such an element with the attribute `name` is a field of its parent, as in a dump of MySQL."""
 _ID = re.compile(r"(?:^|[_-])(?:id|Id|ID)$|[a-z](?:Id|ID)$")
 _COMMON_FIELDS = frozenset({"id", "name", "title", "description", "type", "code", "date", "url", "link", "version"})
 """Things of any kind have these fields, so they do not show that two elements are alike."""
@@ -117,7 +119,16 @@ def _list_record_candidates(parent: Element) -> list[str]:
     # Among other elements, one with only a text is a field and not a record.
     counts = collections.Counter(child.tag for child in parent)
     children = {child.tag: child for child in parent if len(child) or child.attrib or len(counts) == 1}
-    return [_format_path(child) for tag, child in children.items() if counts[tag] > 1 or _is_named_item(child)]
+    return [
+        _format_path(child)
+        for tag, child in children.items()
+        if _is_named_item(child) or (counts[tag] > 1 and not _is_cell(child))
+    ]
+
+
+def _is_cell(element: Element) -> bool:
+    has_row = element.getparent().getparent() is not None
+    return has_row and not len(element) and "name" in element.attrib and get_local_name(element.tag).lower() in _CELLS
 
 
 def _find_format_rows(parent: Element) -> str:

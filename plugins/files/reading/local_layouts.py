@@ -87,6 +87,17 @@ def may_have_layout(texts: Iterable[str | None]) -> bool:
     return bool(_DATE_SHAPE.match(first) or _NUMBERS[COMMA].fullmatch(first) or _NUMBERS[POINT].fullmatch(first))
 
 
+def may_have_thousands(texts: Iterable[str | None]) -> bool:
+    """Check whether a column has values such as 1.200, and none whose point is certainly a decimal point."""
+    has_point = False
+    for text in texts:
+        if text and text not in NULL_TEXTS:
+            if not _NUMBERS[COMMA].fullmatch(text):
+                return False
+            has_point = has_point or "." in text
+    return has_point
+
+
 def find_decimal_marks(columns: Iterable[Collection[str]]) -> set[str]:
     """Return the layouts of the numbers whose decimal mark cannot be a separator of thousands."""
     marks = set()

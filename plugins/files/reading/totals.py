@@ -5,6 +5,7 @@ row is left out only if it has a label and the sums of the rows above. A firm na
 that happens to be a sum lacks the label.
 """
 
+import datetime as dt
 import enum
 import functools
 import math
@@ -28,6 +29,11 @@ _FORMS = (
     re.compile(r"(\d+|\d{1,3}(?:[.' \u00a0\u202f]\d{3})+)(?:,(\d+))?"),
 )
 """A number with a decimal point, and one with a decimal comma."""
+_DURATION = re.compile(r"(\d+):([0-5]\d)(?::([0-5]\d))?")
+_STATISTIC = re.compile(
+    r"(?i)\W*(?:average|avg|mean|median|min(?:imum)?|max(?:imum)?|count|mittelwert|durchschnitt|moyenne|promedio)\W*"
+)
+"""The label of a row that may follow the totals."""
 
 
 class Verdict(enum.Enum):
@@ -63,8 +69,15 @@ class _Shape(NamedTuple):
 
 
 def find_last_full_row(rows: Sequence[Row]) -> int | None:
-    """Return the index of the last row with more than one cell. Only remarks and blank rows can follow it."""
-    return next((index for index in reversed(range(len(rows))) if count_cells(rows[index]) > 1), None)
+    """Return the index of the last row that may be data or totals. Only remarks and statistics can follow it."""
+    return next((index for index in reversed(range(len(rows))) if _is_full(rows[index])), None)
+
+
+def _is_full(row: Row) -> bool:
+    cells = [cell for cell in row if count_cells([cell])]
+    if len(cells) == 1:  # a sum without a label, and not a remark such as a year
+        return not count_cells(row[:1]) and _read_number(cells[0]) is not None
+    return bool(cells) and not _STATISTIC.fullmatch(str(cells[0]))
 
 
 def may_be_total(row: Row, above: Sequence[Row]) -> bool:
@@ -76,11 +89,11 @@ def may_be_total(row: Row, above: Sequence[Row]) -> bool:
     return (shape.has_gaps or (bool(shape.label) and len(shape.numbers) > 1)) and _is_large(shape, above)
 
 
-def judge_total(row: Row, above: Sequence[Row], table: Iterable[Row]) -> Verdict:
-    """Judge a row that `may_be_total`. `table`: all rows below the header, including that one."""
+def judge_total(row: Row, above: Sequence[Row], below: Sequence[Row], table: Iterable[Row]) -> Verdict:
+    """Judge a row that `may_be_total`. `table`: all rows below the header, including that one and those `below` it."""
     shape = _describe_row(row, above)
     assert shape is not None
-    sums, counts = _add_columns(table, shape.numbers)
+    sums, counts = _add_columns((other for other in table if other not in below), shape.numbers)
     matches = [column for column, number in shape.numbers.items() if _is_sum(number, sums[column], counts[column])]
     if not matches:
         return _judge_without_sums(shape, above, sums)
@@ -88,7 +101,9 @@ def judge_total(row: Row, above: Sequence[Row], table: Iterable[Row]) -> Verdict
     rows = min(counts[column] for column in matches)
     has_only_sums = len(matches) == len(shape.numbers)
     if shape.is_named:
-        is_certain = shape.is_misplaced or shape.has_gaps or (has_only_sums and rows > 1)
+        may_be_firm = len(shape.label.split()) > 2 and len(matches) == 1
+        least_rows = MIN_ROWS_FOR_CERTAINTY if may_be_firm else 2
+        is_certain = shape.is_misplaced or shape.has_gaps or (has_only_sums and rows >= least_rows)
     elif shape.is_misplaced:
         is_certain = len(matches) > 1 or (shape.has_gaps and rows > 2)
     elif rows < 3 or not (shape.has_gaps or len(matches) > 1):
@@ -180,6 +195,8 @@ def _is_sum(number: _Number, sums: Sequence[float], count: int) -> bool:
 def _read_number(cell: Any) -> _Number | None:
     if type(cell) in (int, float):
         return _Number((cell, cell))
+    if (seconds := _read_duration(cell)) is not None:
+        return _Number((seconds, seconds))
     match = _NUMBER.fullmatch(cell.strip()) if isinstance(cell, str) else None
     if match is None:
         return None
@@ -197,6 +214,14 @@ def _read_number(cell: Any) -> _Number | None:
     if not decimals:
         return None
     return _Number(tuple(values), 10.0 ** -max(decimals) if any(decimals) else 0)
+
+
+def _read_duration(cell: Any) -> float | None:
+    """Return the seconds of a cell such as 1:30. A workbook has one below 24 hours as a time of day."""
+    if isinstance(cell, dt.timedelta):
+        return cell.total_seconds()
+    match = _DURATION.fullmatch(str(cell).strip())
+    return None if match is None else sum(int(part) * 60 ** (2 - place) for place, part in enumerate(match.groups("0")))
 
 
 def _is_blank(cell: Any) -> bool:

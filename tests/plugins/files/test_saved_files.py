@@ -105,6 +105,7 @@ async def test_a_large_file_is_read_alike_beyond_its_sample(tmp_path, name):
 
 ORDERS = [["id", "city", "count", "amount"], *([n, f"c{n}", n + 1, n * 2.5] for n in range(1, 7))]
 FIRMS = [["firm", "stations", "staff"], *([f"f{n}", n, 10 * n] for n in range(1, 7))]
+HOURS = [["client", "hours", "calls"], *([f"c{n}", "1:30", n] for n in range(1, 7))]
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -119,6 +120,10 @@ FIRMS = [["firm", "stations", "staff"], *([f"f{n}", n, 10 * n] for n in range(1,
         (FIRMS, ["All firms", 21, 210], "total"),
         (ORDERS, ["Total", "", 99, 999], "likely"),
         (ORDERS, ["", "", 27, 52.5], "likely"),
+        (ORDERS, ["", "", "", 52.5], "likely"),
+        (HOURS, ["Total", "9:00", 21], "total"),
+        (HOURS, ["Total", "1:30", 7], "data"),
+        (FIRMS, ["Average", 3.5, 35], "data"),
         (FIRMS, ["Total", 8, 90], "data"),
         (FIRMS, ["f7", 21, 70], "data"),
         (ORDERS, [7, "Total", 8, 52.5], "data"),
@@ -135,6 +140,20 @@ async def test_the_last_row_is_judged(tmp_path, name, table, last, verdict):
         assert (len(outcome.records), bool(outcome.notes)) == ((6, True) if verdict == "total" else (7, False))
     if verdict != "data":
         assert len((await read_rows(tmp_path / name, [*table, last], skip_footer=0)).records) == 7
+
+
+@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize(
+    ("rows", "footer"),
+    [
+        ([*FIRMS, ["Total", 21, 210], ["Average", 3.5, 35]], 2),
+        ([["firm", "staff"], ["Shell", 10], ["BP", 20], ["Total Quality Ltd", 30]], 1),
+    ],
+)
+async def test_an_end_that_may_be_totals_is_a_doubt(tmp_path, name, rows, footer):
+    outcome = await read_rows(tmp_path / name, rows)
+    assert "unclear-layout" in outcome.error
+    assert outcome.hints == {"skip_footer": footer}
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -169,6 +188,7 @@ async def test_a_row_of_units_is_a_doubt(tmp_path, name):
         (";;\n  \na;b;c\n;;\n1;2;3\n \t\n ; ; \n", [{"a": "1", "b": "2", "c": "3"}]),
         ('a\n""\n  \nx\n', [{"a": ""}, {"a": "x"}]),
         ('a, b, c\n x, "1, 2",  y \nz, ,\n', [{"a": " x", "b": "1, 2", "c": " y "}, {"a": "z", "b": "", "c": ""}]),
+        ("a, b, c\nx,, y\n", [{"a": "x", "b": "", "c": "y"}]),
         ("a,b\nx, y\n", [{"a": "x", "b": " y"}]),
         ("a, b\nx,y\n", [{"a": "x", " b": "y"}]),
     ],

@@ -164,8 +164,10 @@ async def test_another_element_that_could_be_the_rows_stops_the_run(tmp_path: Pa
         ("<feed><author><name>a</name></author><entry><id>1</id></entry></feed>", 1),
         ("<RDF><channel><title>t</title></channel><item><title>u</title></item></RDF>", 1),
         ("<urlset><url><loc>a</loc><image><loc>b</loc></image><image><loc>c</loc></image></url></urlset>", 1),
+        ("<resultset><row><field name='id'>1</field><field name='city'>Oslo</field></row></resultset>", 1),
+        ("<form><fields><field name='id'>1</field><field name='city'>Oslo</field></fields></form>", 2),
     ],
-    ids=range(15),
+    ids=range(17),
 )  # fmt: skip
 async def test_ordinary_documents_need_no_option(tmp_path: Path, text: str, rows: int) -> None:
     assert len(await read_xml(tmp_path, text)) == rows

@@ -51,6 +51,27 @@ def test_a_transform_gets_the_text_as_written():
     assert read_copy("price, count") == [("12,50", 1200)]
 
 
+def test_a_file_with_another_name_does_not_turn_thousands_into_fractions():
+    arguments = ("out.duckdb", "--sink-table", "sales", "--write-mode", "append")
+    Path("monday.csv").write_text(BUSY_DAY)
+    Path("tuesday.csv").write_text("id;price;count\n2;7;3.000\n")
+    Path("wednesday.csv").write_text("id,price,count\n3,7,0.125\n4,7,1.250\n")
+    read_result("monday.csv", *arguments)
+    assert "misread-numbers" in read_result("tuesday.csv", *arguments, code=1).error.message
+    read_result(
+        "tuesday.csv", *arguments, "--set", "source.types.count=number", "--set", "source.formats.count=1.234,5"
+    )
+    read_result("wednesday.csv", *arguments)
+    assert read_copy("count") == [(1200,), (3000,), (0.125,), (1.25,)]
+
+
+@pytest.mark.parametrize("sink", ["out.duckdb", "out.db", "out/"])
+def test_weights_with_three_decimals_are_no_doubt(sink):
+    for row in ("1\t2.000", "2\t1.250"):
+        Path("sales.csv").write_text(f"id\tkilograms\n{row}\n")
+        assert read_result("sales.csv", sink).warnings == []
+
+
 def test_misread_numbers_stop_the_run_until_a_refresh():
     Path("sales.csv").write_text(QUIET_DAY)
     read_result("sales.csv", "out.duckdb", "--key", "id")
