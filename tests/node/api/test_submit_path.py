@@ -30,13 +30,15 @@ class CallProfiler:
         self.questions: list[str] = []
 
     def __call__(self, frame: FrameType, event: str, called: Any) -> None:
-        if event == "c_call" and (frame.f_code is parse_json.__code__ or _decodes_a_spec(called)):
+        if event == "c_call" and _decodes_a_spec(frame, called):
             self.decodes.append("/".join(Path(frame.f_code.co_filename).parts[-2:]))
         elif event == "call" and frame.f_code is SlotRouter.list_replicas.__code__ and frame.f_back:
             self.questions.append(frame.f_back.f_locals["call"].wire_name)
 
 
-def _decodes_a_spec(called: Any) -> bool:
+def _decodes_a_spec(frame: FrameType, called: Any) -> bool:
+    if frame.f_code is parse_json.__code__:
+        return called is msgspec.json.decode
     owner = getattr(called, "__self__", None)
     return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, shape_keys._ShapeSpec)
 
