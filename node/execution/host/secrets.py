@@ -70,11 +70,13 @@ class Secrets:
 
     def list_names(self) -> frozenset[str]:
         """Return the names of the secrets that this node has. Values are not read."""
-        names = set(self._variables)
+        return frozenset(filter(_STORED_NAME.fullmatch, self._variables.union(self._list_files())))
+
+    def _list_files(self) -> list[str]:
         if self.folder is not None:
             with contextlib.suppress(OSError):  # an unreadable folder counts as empty
-                names.update(entry.name for entry in self.folder.iterdir())
-        return frozenset(filter(_STORED_NAME.fullmatch, names))
+                return os.listdir(self.folder)  # noqa: PTH208 -- thousands of paths would cost more than the call
+        return []
 
     def read_hosts(self, name: str) -> tuple[str, ...] | None:
         """Return the hosts that the secret may be sent to, or None for all. An unreadable list counts as empty."""
@@ -90,7 +92,11 @@ class Secrets:
 
     def list_host_bindings(self) -> dict[str, tuple[str, ...]]:
         """Return the secrets that are restricted to certain hosts, with those hosts."""
-        return {name: hosts for name in sorted(self.list_names()) if (hosts := self.read_hosts(name)) is not None}
+        files = set(self._list_files())
+        bound = {file.removesuffix(HOSTS_FILE) for file in files if file.endswith(HOSTS_FILE)}
+        named = {key.removesuffix(HOSTS_VARIABLE) for key in self._variables}
+        names = filter(_STORED_NAME.fullmatch, (bound | named) & (files | self._variables))
+        return {name: hosts for name in sorted(names) if (hosts := self.read_hosts(name)) is not None}
 
     def get(self, name: str) -> str:
         """Return the value of a secret.
