@@ -105,8 +105,8 @@ async def test_a_task_runs_once_each_time_all_upstream_tasks_have_succeeded(
     await client.submit_task(make_task(node.root, "left"))
     await wait_for_reason(client, "joined", "right, which does not exist")
     await client.submit_task(make_task(node.root, "right", steps=[make_shell_step("test -e right.ok")]))
-    await wait_for_reason(client, "joined", "run of right (failed)")
-    assert "right (failed)" in (await client.explain_task("joined")).reasons[0]
+    assert (await wait_for_reason(client, "joined", "right, whose last run ended failed")).status == "blocked"
+    assert "right, whose last run ended failed" in (await client.explain_task("joined")).reasons[0]
     assert (await client.submit_task(joined)).started_run is None
     assert not await client.list_runs("joined")
 
