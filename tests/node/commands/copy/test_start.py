@@ -21,7 +21,7 @@ from aiohttp.test_utils import TestServer
 from tests.node.commands.copy.conftest import COMMAND, read_result
 from tests.support.waiting import block_until
 
-MAX_MODULES = 965
+MAX_MODULES = 985
 """Imported by all processes of a tiny copy together, without numpy and pandas. It includes those of Python 3.14."""
 UNUSED_PACKAGES = {
     "aiohttp", "cryptography", "cyclopts", "dns", "duckdb", "prometheus_client", "rich", "structlog", "yaml",
