@@ -94,7 +94,11 @@ async def _find_lost_targets(plugins: JobPlugins, stored: Sequence[StoredTarget]
         # A target that fails cannot fill its rows in, so it would be the oldest for ever.
         working = [each for each in targets if not is_due(*each, plugins.info.job.load_ms) and not each.status.error]
         probes = heapq.nsmallest(PROBED_TARGETS, working, key=lambda each: each.status.success_ms)
-        empty = [each for each in probes if not await _has_rows(plugins, each, table)]
+        empty = []
+        for probe in probes:
+            if await _has_rows(plugins, probe, table):
+                break
+            empty.append(probe)
         lost.update(each.listed.target.id for each in (working if len(empty) == len(probes) else empty))
     return lost
 
