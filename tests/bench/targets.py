@@ -146,7 +146,8 @@ class Bench:
                 yield name, measure_cpu(nodes) - cpu, self._count_statements() - statements
 
     def _count_statements(self) -> int:
-        return len(re.findall(rb"LOG:  (?:statement|execute)", self._log.read_bytes()))
+        """A fetch of more rows belongs to the statement that it continues."""
+        return len(re.findall(rb"LOG:  (?:statement|execute(?! fetch))", self._log.read_bytes()))
 
     async def measure_bare_loop(self, count: int) -> Cost:
         """Replace the rows of each target in a transaction."""
