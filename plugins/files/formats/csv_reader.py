@@ -267,6 +267,8 @@ class CsvReader(BlockReader):
 
     def _find_possible_total(self, rows: list[list[str]]) -> tuple[int, list[list[str]]] | None:
         """Return the index of the last full row if it may have totals, and some rows of data."""
+        if rows and totals.is_plainly_data(rows[-1]):
+            return None
         index = totals.find_last_full_row(rows)
         if index is None or len(rows[index]) != len(self.columns):
             return None

@@ -80,6 +80,11 @@ def _is_full(row: Row) -> bool:
     return bool(cells) and not _STATISTIC.fullmatch(str(cells[0]))
 
 
+def is_plainly_data(row: Sequence[str]) -> bool:
+    """Check quickly for a row with neither a label nor a gap. Most files end with one, and a run may read thousands."""
+    return len(row) > 1 and row[0].isdecimal() and not any(map(_is_blank, row))
+
+
 def may_be_total(row: Row, above: Sequence[Row]) -> bool:
     """Check a row against some of the rows above it, which are as wide."""
     if (shape := _describe_row(row, above)) is None:
