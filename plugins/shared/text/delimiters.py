@@ -22,6 +22,9 @@ class Quoting(NamedTuple):
 def detect_delimiter(lines: Sequence[str], quoting: Quoting) -> str:
     """Return the delimiter that splits the most lines into the same number of fields."""
     candidates = [candidate for candidate in DELIMITERS if candidate not in quoting]
+    text = "".join(lines)
+    if not any(candidate in text for candidate in candidates[1:]):  # the first one would win without any parsing
+        return candidates[0]
     return max(candidates, key=lambda char: find_common_width(_count_row_widths(lines, char, quoting)))
 
 
