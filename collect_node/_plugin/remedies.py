@@ -61,7 +61,7 @@ _source_key = ContextVar("source_key", default="source")
 
 
 @contextlib.contextmanager
-def place_source(key: str) -> Iterator[None]:
+def use_source_key(key: str) -> Iterator[None]:
     """Word remedies for a source that has this key in the task file, such as `targets.source`, during the block."""
     token = _source_key.set(key)
     try:

@@ -113,7 +113,8 @@ class SharedRecords(Generic[R]):
 
     def add(self, record: R, now: float) -> None:
         """Take a new record. Raises BadRoster if there are too many."""
-        if len(self._records) >= self.max_records and len(self.list_records(now)) >= self.max_records:
+        may_be_full = len(self._records) >= self.max_records  # cheaper than listing those that are still retained
+        if may_be_full and len(self.list_records(now)) >= self.max_records:
             raise BadRoster(
                 f"there are {self.max_records} {self.label} already: wait until one is forgotten, "
                 "a week after its expiry"

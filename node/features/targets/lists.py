@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._plugin.notices import PLAIN_WARNING
-from collect_node._plugin.remedies import place_source
+from collect_node._plugin.remedies import use_source_key
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -42,7 +42,7 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     if spec.targets.values is not None:
         return await _add_page_ends(spec, build_targets(spec, spec.targets.values))
 
-    with place_source("targets.source"):
+    with use_source_key("targets.source"):
         targets = await _read_list_source(plugins)
     return await _add_page_ends(spec, targets)
 

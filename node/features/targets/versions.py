@@ -94,7 +94,7 @@ async def _find_lost_targets(plugins: JobPlugins, stored: Sequence[StoredTarget]
         # A target that fails cannot fill its rows in, so it would be the oldest for ever.
         working = [each for each in targets if not is_due(*each, plugins.info.job.load_ms) and not each.status.error]
         probes = heapq.nsmallest(PROBED_TARGETS, working, key=lambda each: each.status.success_ms)
-        empty = []
+        empty = []  # the first probe that has rows shows that the table was not emptied
         for probe in probes:
             if await _has_rows(plugins, probe, table):
                 break

@@ -36,7 +36,7 @@ class LayoutPlan:
     Attributes:
         remembered: The layouts for later runs.
         misread: The columns in which earlier runs have taken a separator of thousands for a decimal point.
-        doubt: This run may do so.
+        doubt: Why this run may take a separator of thousands for a decimal point, if it may.
 
     """
 
@@ -124,12 +124,13 @@ def doubt_thousandths(uses: Mapping[str, ColumnUse]) -> NoticeText | None:
             problem = (
                 f"{name}: a value such as 1.200 may be 1200 or 1.2, and the sink has no number with three decimals"
             )
-            remedy = f"for 1200, {format_settings(settings)}. For 1.2, the format is {POINT}"
+            remedy = f"if it is 1200, {format_settings(settings)}. If it is 1.2, accept this doubt"
             return MISREAD_NUMBERS.attach(problem, remedy)
     return None
 
 
 def _lacks_thousandths(stored: Type) -> bool:
+    """Check whether a column was made for whole numbers, or for amounts with at most two decimals."""
     return stored.kind in types.INTEGER_RANGES or (
         stored.kind == "decimal" and bool(stored.precision) and (stored.scale or 0) < 3
     )

@@ -72,6 +72,16 @@ def test_weights_with_three_decimals_are_no_doubt(sink):
         assert read_result("sales.csv", sink).warnings == []
 
 
+def test_a_first_fraction_with_three_decimals_arrives_once_its_doubt_is_accepted():
+    arguments = ("sales.csv", "out.duckdb", "--key", "id")
+    Path("sales.csv").write_text("id\tkilograms\n1\t2\n")
+    read_result(*arguments)
+    Path("sales.csv").write_text("id\tkilograms\n2\t1.250\n")
+    assert "If it is 1.2, accept this doubt" in read_result(*arguments, code=1).error.message
+    read_result(*arguments, "--set", "expect.dismiss=misread-numbers")
+    assert read_copy("kilograms") == [(2,), (1.25,)]
+
+
 def test_misread_numbers_stop_the_run_until_a_refresh():
     Path("sales.csv").write_text(QUIET_DAY)
     read_result("sales.csv", "out.duckdb", "--key", "id")
