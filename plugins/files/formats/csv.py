@@ -25,9 +25,9 @@ from collect_node.plugin import (
 )
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import CsvReader
-from plugins.files.formats.csv_types import LayoutPlan, doubt_thousandths, list_planned_layouts
+from plugins.files.formats.csv_types import LayoutPlan, doubt_thousandths, doubt_versions, list_planned_layouts
 from plugins.files.reading.casts import build_declared_cast, declare_fields
-from plugins.files.reading.inference import infer_text_type
+from plugins.files.reading.inference import find_endangered_version, infer_column_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
 from plugins.files.reading.local_layouts import find_decimal_marks, infer_layouts, may_have_layout, may_have_thousands
 from plugins.files.reading.shards import Segment
@@ -133,9 +133,13 @@ class CsvSource(FileSource[CsvOptions]):
 
         inferred = {field.name: field.type for field in schema.fields if field.inferred and field.name in columns}
         declared = self._list_declared_layouts(segments)
-        texts = (columns[name] for name, kind in inferred.items() if kind == types.TEXT)
+        texts = {name: columns[name] for name, kind in inferred.items() if kind == types.TEXT}
+        if request and not request.replaces_rows:
+            versions = {name: found for name in texts if (found := find_endangered_version(name, texts[name]))}
+            plan.doubt = doubt_versions(versions, self._ask_for_uses(request, versions))
+
         grouped = [name for name, kind in inferred.items() if kind != types.TEXT and may_have_thousands(columns[name])]
-        if not (remembered or declared or grouped or any(map(may_have_layout, texts))):
+        if not (remembered or declared or grouped or any(map(may_have_layout, texts.values()))):
             return plan
 
         nulls = {None, *options.null_texts}
@@ -146,7 +150,7 @@ class CsvSource(FileSource[CsvOptions]):
         unsure = [name for name in grouped if name not in layouts.columns and name not in layouts.unclear]
         is_shown = find_decimal_marks(samples.values()) or POINT in declared
         if unsure and not is_shown and self._may_have_decimal_commas(segments[0]):
-            plan.doubt = doubt_thousandths(self._ask_for_uses(request, unsure))
+            plan.doubt = plan.doubt or doubt_thousandths(self._ask_for_uses(request, unsure))
         return plan
 
     def _may_have_decimal_commas(self, segment: Segment) -> bool:
@@ -168,7 +172,7 @@ class CsvSource(FileSource[CsvOptions]):
         if is_partition and "" in values:
             return Field(name, types.TEXT, inferred=True)
         null_texts = () if is_partition else options.null_texts
-        return Field(name, infer_text_type(values, null_texts) if options.infer else types.TEXT, inferred=True)
+        return Field(name, infer_column_type(name, values, null_texts) if options.infer else types.TEXT, inferred=True)
 
     def _parse_partition_values(self, input_file: InputFile, flags: str) -> Record:
         """Apply the option `types` to partition columns too."""

@@ -36,7 +36,7 @@ class LayoutPlan:
     Attributes:
         remembered: The layouts for later runs.
         misread: The columns in which earlier runs have taken a separator of thousands for a decimal point.
-        doubt: Why this run may take a separator of thousands for a decimal point, if it may.
+        doubt: Why this run may store a number that the file does not mean, if it may.
 
     """
 
@@ -91,7 +91,7 @@ class LayoutPlan:
         for layout in dict.fromkeys(self._respelled.values()):
             names = abbreviate_names([name for name, own in self._respelled.items() if own == layout])
             example = {COMMA: ", so 1.200 is 1200", POINT: ", so 1,200 is 1200"}.get(layout, "")
-            notes.append(as_note(f"{names}: written as {layout}{example}"))
+            notes.append(as_note(f"{names}: written as {layout}{example}; the options types and formats change that"))
 
         for name, layouts in list(self._unclear.items())[:MAX_NAMED_COLUMNS]:
             is_number = layouts[0] in (COMMA, POINT)
@@ -126,6 +126,16 @@ def doubt_thousandths(uses: Mapping[str, ColumnUse]) -> NoticeText | None:
             )
             remedy = f"if it is 1200, {format_settings(settings)}. If it is 1.2, accept this doubt"
             return MISREAD_NUMBERS.attach(problem, remedy)
+    return None
+
+
+def doubt_versions(examples: Mapping[str, str], uses: Mapping[str, ColumnUse]) -> NoticeText | None:
+    """Doubt versions such as 1.10 for columns that earlier runs have made for numbers."""
+    for name, use in uses.items():
+        if use.stored and use.stored != types.TEXT and use.keeps_earlier_rows:
+            version = examples[name]
+            problem = f"{name}: the sink has numbers there, so the version {version} would be {version.rstrip('0')}"
+            return MISREAD_NUMBERS.attach(problem, ("to store the column as text, ", Rerun()))
     return None
 
 

@@ -26,7 +26,7 @@ from plugins.files.formats.xml_rows import (
     choose_rows,
     get_local_name,
 )
-from plugins.files.reading.inference import infer_text_type
+from plugins.files.reading.inference import infer_column_type
 from plugins.files.reading.lines import MAX_LINE_BYTES
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FilterFactory
@@ -366,4 +366,4 @@ class XmlSource(SequenceSource[XmlOptions]):
     def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:  # noqa: ARG002 -- a hook
         if not all(isinstance(value, str | None) for value in values):
             return Field(name, types.JSON, inferred=True)
-        return Field(name, infer_text_type(values) if self.options.infer else types.TEXT, inferred=True)
+        return Field(name, infer_column_type(name, values) if self.options.infer else types.TEXT, inferred=True)

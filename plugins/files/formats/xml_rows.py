@@ -5,8 +5,8 @@ and only one booking. So the other elements that have the shape of a record are 
 
 - Headers and footers, which are known by their names, are never rows. Nor is anything else in a feed or a sitemap.
 - Another list stops the run, unless there are many rows and that list is shorter.
-- If there are few rows, a single element stops the run if it follows a row, has a field in common with the rows, or
-  encloses them and has an id.
+- If there are few rows, a single element stops the run if it follows a row, has a field in common with the rows, has
+  an amount of its own, or encloses the rows and has an id.
 - A note names all others.
 """
 
@@ -38,6 +38,7 @@ _METADATA = re.compile(
 _CELLS = frozenset({"field", "column", "col", "cell", "value"})
 """Such an element with the attribute `name` is a field of its parent, as in a dump of MySQL."""
 _ID = re.compile(r"(?:^|[_-])(?:id|Id|ID)$|[a-z](?:Id|ID)$")
+_AMOUNT = re.compile(r"(?:amount|amt|betrag|montant|importe)$", re.IGNORECASE)
 _COMMON_FIELDS = frozenset({"id", "name", "title", "description", "type", "code", "date", "url", "link", "version"})
 """Things of any kind have these fields, so they do not show that two elements are alike."""
 
@@ -220,7 +221,8 @@ def _judge_single_elements(elements: list[tuple[str, Element]], rows: str, row: 
         elif fields and _is_like_record(element) and _may_be_rows(path, rows):
             is_beside_named_rows = _is_named_item_list(element.getparent(), row)
             is_alike = not row_fields.isdisjoint(map(str.lower, fields))
-            yield path, (follows_row or is_alike or is_in_header) and not is_beside_named_rows
+            is_transaction = any(map(_AMOUNT.search, fields))
+            yield path, (follows_row or is_alike or is_transaction or is_in_header) and not is_beside_named_rows
 
 
 def _is_named_item_list(element: Element, row: Element) -> bool:

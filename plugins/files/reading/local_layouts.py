@@ -29,6 +29,7 @@ _DATE_SHAPE = re.compile(r"\d{4}/\d|\d\d?[./ -]\w+\.?[./ -]\d{4}|[A-Za-z]{3,9}[.
 """Rules out most columns before any layout is compiled."""
 _ZONE = re.compile(r":\d\d.*(?:Z|UTC|GMT|[+-]\d\d(?::?\d\d)?)\s*$")
 _IP_ADDRESS = re.compile(r"(?:[12]?\d?\d\.){3}[12]?\d?\d")
+_COORDINATE_NAME = re.compile(r"(?:^|[\W_])(?:lat|lon|lng|latitude|longitude)$", re.IGNORECASE)
 
 
 class LocalColumn(NamedTuple):
@@ -71,7 +72,9 @@ def infer_layouts(
             chosen = _choose_date_layout(possible, remembered.get(name), certain)
         else:
             possible = _list_number_layouts(values)
-            chosen = _choose_number_layout(possible, values, usual)
+            # Coordinates are often pasted from a map with their decimal point, and 52.520 is never 52520.
+            may_be_pasted = _COORDINATE_NAME.search(name) and "," not in "".join(values)
+            chosen = _choose_number_layout(possible, values, usual | {POINT} if may_be_pasted else usual)
 
         if chosen is None:
             result.unclear[name] = possible

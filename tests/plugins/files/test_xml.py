@@ -136,9 +136,10 @@ HEADER = "<Header><Day>1</Day><Price>2</Price></Header>"
         f"{BALANCE * 20}<Day>{BOOKING * 30}</Day>",
         f"<Header>{BALANCE * 20}</Header>{BOOKING}",
         f"<Booking id='7'>{BALANCE * 2}</Booking>",
+        f"<Booking><Payee>Baker</Payee><Amount>3</Amount></Booking>{BALANCE * 2}",
         BALANCE * 30_000 + BOOKING * 2,  # the bookings come after the sample
     ],
-    ids=range(10),
+    ids=range(11),
 )
 async def test_another_element_that_could_be_the_rows_stops_the_run(tmp_path: Path, body: str) -> None:
     with pytest.raises(Permanent, match=r"records to one of /r\S*/Balance, .*/Booking$"):
@@ -155,6 +156,7 @@ async def test_another_element_that_could_be_the_rows_stops_the_run(tmp_path: Pa
         (f"<r><Company><Name>a</Name><City>b</City></Company>{ORDER * 2}</r>", 2),
         (f"<r><Company><Phone a='1'>1</Phone><Phone a='2'>2</Phone></Company>{ORDER * 20}<Shop a='1' b='2'/></r>", 20),
         (f"<Orders>{ORDER * 2}<Shop><City>b</City></Shop></Orders>", 2),
+        (f"<r><Account><Iban>a</Iban><Currency>EUR</Currency></Account>{BALANCE * 2}</r>", 2),
         (f"<r>{HEADER}</r>", 0),
         (f"<r>{HEADER}<Orders/></r>", 0),
         ("<feed><product><i a='1'/><i a='2'/></product><product/><product><n>1</n></product></feed>", 3),
@@ -167,7 +169,7 @@ async def test_another_element_that_could_be_the_rows_stops_the_run(tmp_path: Pa
         ("<resultset><row><field name='id'>1</field><field name='city'>Oslo</field></row></resultset>", 1),
         ("<form><fields><field name='id'>1</field><field name='city'>Oslo</field></fields></form>", 2),
     ],
-    ids=range(17),
+    ids=range(18),
 )  # fmt: skip
 async def test_ordinary_documents_need_no_option(tmp_path: Path, text: str, rows: int) -> None:
     assert len(await read_xml(tmp_path, text)) == rows

@@ -105,3 +105,40 @@ def test_a_copy_keeps_its_names(sink, first, second, name):
         assert list(json.loads(file.read_text())) == ["id", name]
     else:
         assert [row[0] for row in query_file(Path("out.duckdb"), "DESCRIBE sales")] == ["id", name]
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "expected"),
+    [
+        ("firmware", ("1.9", "1.10", "2.0"), "VARCHAR"),
+        ("version", ("1.8", "1.9"), "VARCHAR"),
+        ("appVersion", ("1.10", "2.5"), "VARCHAR"),
+        ("version", ("1", "2"), "BIGINT"),
+        ("conversion", ("1.10", "2.5"), "DOUBLE"),
+        ("price", ("1.9", "1.10", "2.05"), "DOUBLE"),
+    ],
+)
+def test_versions_stay_text_and_other_fractions_are_numbers(name, values, expected):
+    Path("sales.csv").write_text(f"id,{name}\n" + "".join(f"{row},{value}\n" for row, value in enumerate(values)))
+    read_result("sales.csv", "out.duckdb")
+    assert read_copy(f"typeof({name})")[0] == (expected,)
+
+
+def test_a_copy_with_versions_as_numbers_goes_on_until_one_would_change():
+    arguments = ("sales.csv", "out.duckdb", "--key", "id")
+    for rows in ("1,1", "1,1\n2,1.9"):
+        Path("sales.csv").write_text(f"id,version\n{rows}\n")
+        read_result(*arguments)
+
+    Path("sales.csv").write_text("id,version\n1,1\n2,1.9\n3,1.10\n")
+    assert "1.10 would be 1.1" in read_result(*arguments, code=1).error.message
+    assert read_copy("version") == [(1,), (1.9,)]
+    read_result(*arguments, "--full-refresh", "--yes")
+    assert read_copy("version") == [("1",), ("1.9",), ("1.10",)]
+
+
+def test_coordinates_beside_decimal_commas_are_no_thousands():
+    Path("sales.csv").write_text("id;price;count;lat;lon\n1;12,50;1.200;52.520;13,405\n")
+    result = read_result("sales.csv", "out.duckdb")
+    assert read_copy("count, lat, CAST(lon AS text)") == [(1200, "52.520", "13.405")]
+    assert any("lat is text" in note for note in result.notes)
