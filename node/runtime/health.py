@@ -16,11 +16,14 @@ An overloaded node admits new tasks only slowly: see `SubmitThrottle`.
 """
 
 import asyncio
+import bisect
 import contextlib
 import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
@@ -433,7 +436,21 @@ class NodeHealth:
 
     def broadcast_node_info(self) -> None:
         """Send what this node offers to the live nodes that do not know it yet."""
-        info = self.build_node_info()
+        self._broadcast(self.build_node_info())
+
+    def broadcast_secret(self, name: str, *, is_stored: bool) -> None:
+        """Tell the live nodes that a secret was stored or deleted here, without reading the files of all others."""
+        info = self._core.scheduler.node_info.get(self._core.me) or self.build_node_info()
+        names = [other for other in info.secrets if other != name]
+        bindings = dict(info.bindings)
+        bindings.pop(name, None)
+        if is_stored:
+            bisect.insort(names, name)
+            if (hosts := self._secrets.read_hosts(name)) is not None:
+                bindings[name] = hosts
+        self._broadcast(replace(info, secrets=names, bindings=bindings))
+
+    def _broadcast(self, info: messages.NodeInfo) -> None:
         for node in self._core.update_own_info(info):
             self._driver.send(node, info)
 

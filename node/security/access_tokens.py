@@ -103,6 +103,10 @@ class AccessTokens(SharedRecords[AccessTokenRecord]):
         super().__init__(path)
         self.uses: dict[bytes, int] = {}
 
+    def list_named(self, name: str, now: float) -> list[AccessTokenRecord]:
+        """Return the retained tokens of this name, of all tenants."""
+        return [record for record in self._records.values() if record.name == name and now < record.kept_until]
+
     def list_unshared_uses(self) -> list[AccessTokenRecord]:
         """Return the records whose latest use here should be sent to the other members."""
         used_records = [

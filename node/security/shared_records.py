@@ -14,6 +14,7 @@ Records change on the membership loop. Any thread may read them.
 """
 
 import hashlib
+import math
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from types import GenericAlias
@@ -91,6 +92,10 @@ class SharedRecords(Generic[R]):
         self._records: Mapping[bytes, R] = {}
         self._extended: Mapping[bytes, _ExtendedRecord] = {}
         """By key, the records that have arrived with fields which this version does not know."""
+        self._next_expiry = math.inf
+        """No record is forgotten before this Unix time."""
+        self._saved = (self._records, self._extended)
+        """What the file holds. A change replaces these mappings, and never alters them."""
 
     @classmethod
     def load(cls, path: Path, now: float) -> Self:
@@ -104,12 +109,15 @@ class SharedRecords(Generic[R]):
                 raise BadRoster(
                     f"{path} is damaged ({error}): remove it, and the node fetches the {cls.label} from other members"
                 ) from error
+        store._saved = (store._records, store._extended)
         return store
 
     def save(self) -> None:
-        """Write the records durably."""
-        if self._path is not None:
+        """Write the records durably, if they have changed."""
+        current = (self._records, self._extended)
+        if self._path is not None and current != self._saved:
             replace_file(self._path, self.encode())
+            self._saved = current
 
     def add(self, record: R, now: float) -> None:
         """Take a new record. Raises BadRoster if there are too many."""
@@ -123,7 +131,12 @@ class SharedRecords(Generic[R]):
 
     def merge_records(self, records: Iterable[R], now: float) -> list[R]:
         """Merge copies. Returns the records that changed. Raises BadRoster, and then changes nothing."""
-        by_key = {key: record for key, record in self._records.items() if now < record.kept_until}
+        by_key = dict(self._records)
+        next_expiry = self._next_expiry
+        if now >= next_expiry:
+            by_key = {key: record for key, record in by_key.items() if now < record.kept_until}
+            next_expiry = min((record.kept_until for record in by_key.values()), default=math.inf)
+
         changed = []
         for record in records:
             record.validate(now)
@@ -133,7 +146,9 @@ class SharedRecords(Generic[R]):
             if now < after.kept_until and after != known:
                 by_key[record.key] = after
                 changed.append(after)
+                next_expiry = min(next_expiry, after.kept_until)
         self._records = by_key
+        self._next_expiry = next_expiry
         return changed
 
     def merge_encoded_records(self, records: bytes, now: float) -> list[R]:
@@ -166,6 +181,8 @@ class SharedRecords(Generic[R]):
     def restore_fields(self, records: Iterable[R]) -> list[R | msgspec.Raw]:
         """Return the records in the form to encode, which has the fields that this version does not know."""
         extended = self._extended
+        if not extended:
+            return list(records)
         return [
             msgspec.Raw(extended[record.key].encode_successor(record)) if record.key in extended else record
             for record in records
@@ -180,7 +197,8 @@ class SharedRecords(Generic[R]):
         return sorted(records, key=lambda record: (record.kept_until, record.key))
 
     def encode(self) -> bytes:
-        return _encode((VERSION, self.restore_fields(record for _, record in sorted(self._records.items()))))
+        records = self._records
+        return _encode((VERSION, self.restore_fields(map(records.__getitem__, sorted(records)))))
 
     def compute_digest(self, now: float) -> bytes:
         """Return 16 bytes that are equal for equal records."""

@@ -115,7 +115,7 @@ class SwimDriver:
         self._saving = threading.Lock()
         self._saved = b""
         self._stores = (credentials.join_tokens, *credentials.shared_records)
-        self._records_saved = (b"", credentials.ring.compute_digest(), *self._encode_stores())
+        self._saved_digests = (b"", credentials.ring.compute_digest())
         self._new_member = asyncio.Event()
 
         with contextlib.ExitStack() as opening:
@@ -477,16 +477,13 @@ class SwimDriver:
         roster = self._roster
         ring = self._credentials.ring
         with self._saving:
-            versions = (roster.compute_digest(), ring.compute_digest(), *self._encode_stores())
-            saves = (roster.save, ring.save, *(store.save for store in self._stores))
-            for version, saved, save in zip(versions, self._records_saved, saves, strict=True):
-                if version != saved:
+            digests = (roster.compute_digest(), ring.compute_digest())
+            for digest, saved, save in zip(digests, self._saved_digests, (roster.save, ring.save), strict=True):
+                if digest != saved:
                     save()
-            self._records_saved = versions
-
-    def _encode_stores(self) -> list[bytes]:
-        """Encode what the files of the shared records should hold."""
-        return [store.encode() for store in self._stores]
+            self._saved_digests = digests
+            for store in self._stores:
+                store.save()
 
 
 def load_contacts(path: Path) -> list[tuple[NodeId, str]]:

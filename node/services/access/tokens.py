@@ -137,9 +137,9 @@ class TokenManager:
 
         now = time.time()
         text = generate_token()
-        same_name = [
-            record for record in self._list_token_records(tenant) if (record.name, record.tenant) == (name, tenant)
-        ]
+        epoch = self._host.settings.get_tenant_epoch(tenant)
+        named = self._store.list_named(name, now)
+        same_name = [record for record in named if record.tenant == tenant and record.tenant_epoch >= epoch]
         if login and len(same_name) >= MAX_TOKENS_PER_PERSON:
             detail = f"{name} has signed in {MAX_TOKENS_PER_PERSON} times in the last days"
             raise build_refusal(409, "too-many-tokens", f"{detail}: ask an admin for an access token")
@@ -153,7 +153,7 @@ class TokenManager:
             role=f"{role}@{tenant}" if tenant else role,
             created=int(now),
             expires=min(filter(None, (int(now + lifetime) if lifetime else 0, latest)), default=0),
-            tenant_epoch=self._host.settings.get_tenant_epoch(tenant),
+            tenant_epoch=epoch,
         )
 
         async def add_and_share(enrollment: Enrollment) -> None:

@@ -148,7 +148,7 @@ class HostWatcher:
         """Build a job that only connects. None if the plugin has no such test."""
         run = uuid.uuid4().hex
         if name := table.get("connection"):
-            info = self._host.health.list_connections().get(make_connection_key(spec.tenant, name))
+            info = self._host.health.find_connection(make_connection_key(spec.tenant, name))
             return build_probe_job(info, run, isolated=spec.isolated, streams=False) if info else None
         if get_traits(table).is_sql:
             return build_table_probe_job(table, fault.side, run=run, tenant=spec.tenant, isolated=spec.isolated)

@@ -158,24 +158,28 @@ class ConnectionRoutes:
         stores the strongest `tls` that works. `notes` then says so.
         """
         key = make_connection_key(owner, name)
-        known = self._host.health.list_connections()
-        _protect_proxy(known.get(key), caller)
+        before = self._host.health.find_connection(key)
+        _protect_proxy(before, caller)
         with _hide_input():
             spec, _ = await read_typed_body(request, ConnectionSpec)
             spec = replace(spec, nodes=self._distribution.choose_nodes(key, spec.nodes))
             connection = build_connection(name, owner, spec, self._host.registry, granted=caller.tenant is None)
         self._distribution.require_room(caller.tenant, key)
-        count = sum(other.tenant == owner for other in known.values())
-        if caller.tenant and key not in known and count >= MAX_CONNECTIONS_PER_TENANT:
+        if caller.tenant and before is None:
+            self._require_quota(owner)
+        change = await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
+        if may_require_tls(connection.info):
+            return await self._store_strongest_tls(request, change, connection.spec, before)
+        return change
+
+    def _require_quota(self, tenant: str) -> None:
+        count = sum(other.tenant == tenant for other in self._host.health.list_connections().values())
+        if count >= MAX_CONNECTIONS_PER_TENANT:
             raise build_refusal(
                 403,
                 "too-many-connections",
                 f"a tenant may have {MAX_CONNECTIONS_PER_TENANT} connections: remove one first",
             )
-        change = await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
-        if may_require_tls(connection.info):
-            return await self._store_strongest_tls(request, change, connection.spec, known.get(key))
-        return change
 
     async def _store_strongest_tls(
         self, request: web.Request, added: ConnectionChange, spec: ConnectionSpec, before: ConnectionInfo | None
@@ -250,7 +254,7 @@ class ConnectionRoutes:
         self, request: web.Request, connection: Connection, *, same_database: bool, confirmed: bool
     ) -> ConnectionChange:
         key = make_connection_key(connection.info.tenant, connection.info.name)
-        before = self._host.health.list_connections().get(key)
+        before = self._host.health.find_connection(key)
         info, warnings = await self._compare_with_last_version(
             connection.info, same_database=same_database, confirmed=confirmed
         )

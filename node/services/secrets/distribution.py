@@ -325,7 +325,7 @@ class SecretDistribution:
         if version is not None and self._is_applied(version):
             return
         before = self._receipts.get(name)
-        with self._guard_change(name):
+        with self._guard_change(name, is_stored=value is not None):
             if value is None:
                 self._host.secrets.delete(name)
             else:
@@ -363,16 +363,16 @@ class SecretDistribution:
             self.catalog.applied[receipt.version.name] = receipt.version
 
     @contextlib.contextmanager
-    def _guard_change(self, name: str) -> Iterator[None]:
+    def _guard_change(self, name: str, *, is_stored: bool) -> Iterator[None]:
         """Refuse a change that cannot last, and tell the other nodes of it before the caller gets its answer."""
         if (variable := self._host.secrets.find_env_variable(name)) is not None:
             raise build_refusal(409, "environment", f"the environment variable {variable} sets it there; change that")
         try:
             yield
         except OSError as error:
+            self._host.health.broadcast_node_info()  # a part of the change may have been made
             raise build_refusal(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
-        finally:
-            self._host.health.broadcast_node_info()
+        self._host.health.broadcast_secret(name, is_stored=is_stored)
 
     # ---- deleted tenants
 
