@@ -67,129 +67,131 @@ markdown_extensions:
 nav:
   - Get started:
       - Overview: index.md
-      - Installation: install.md
-      - Tutorial: tutorial.md
-      - Concepts: concepts.md
-      - What it cannot do: alternatives.md
+      - Installation: start/install.md
+      - Tutorial: start/tutorial.md
+      - Concepts: start/concepts.md
+      - What it cannot do: start/alternatives.md
   - Guides:
-      - Whole jobs:
-          - Sample databases: guides/setup.md
-          - Database to lake: guides/database-to-lake.md
-          - Keep a copy up to date: guides/keep-up-to-date.md
-          - Move an application to PostgreSQL: guides/move-an-application.md
-          - Replace Debezium: guides/replace-debezium.md
-          - API to database: guides/api-to-database.md
-          - Files to database: guides/files-to-database.md
-          - Load yesterday: guides/daily-loads.md
-          - Cron, CI and containers: guides/cron-and-containers.md
-          - Python and notebooks: guides/python-and-notebooks.md
-          - Use it from an application: guides/application.md
-          - A source in ten lines of Python: guides/python-source.md
-          - Filter, compute and mask: guides/filter-compute-mask.md
-          - Scrape a shop: guides/scrape-a-shop.md
-          - Collect 10,000 URLs: guides/many-urls.md
-          - List items, then fetch their details: guides/items.md
-          - Many customer databases: guides/many-databases.md
-          - Many hosts: guides/many-hosts.md
-          - Several regions: regions.md
-          - Sites behind firewalls: sites.md
-          - Deploy a folder from git: guides/tasks-in-git.md
-          - Airflow and dbt: guides/airflow-and-dbt.md
-          - Load a warehouse: guides/warehouses.md
-      - Topics:
-          - Copy with one command: copy.md
-          - Connections: connections.md
-          - Cloud roles and secrets from commands: cloud-roles.md
-          - Azure, GCS and SFTP: places.md
-          - Several tables in one task: streams.md
-          - Change data capture: changes.md
-          - Compare a copy with its source: diff.md
-          - Migrate a database: migrate.md
-          - Cursors and state: state.md
-          - Scheduling: scheduling.md
-          - Read here, write there: placement.md
-          - Dependencies and steps: orchestration.md
-          - Control tasks with curl: curl.md
-          - Rate and concurrency limits: rates.md
+      - Sample databases: guides/setup.md
+      - Database to lake: guides/database-to-lake.md
+      - Keep a copy up to date: guides/keep-up-to-date.md
+      - Move an application to PostgreSQL: guides/move-an-application.md
+      - Replace Debezium: guides/replace-debezium.md
+      - API to database: guides/api-to-database.md
+      - Files to database: guides/files-to-database.md
+      - Load yesterday: guides/daily-loads.md
+      - Cron, CI and containers: guides/cron-and-containers.md
+      - Python and notebooks: guides/python-and-notebooks.md
+      - Use it from an application: guides/application.md
+      - A source in ten lines of Python: guides/python-source.md
+      - Filter, compute and mask: guides/filter-compute-mask.md
+      - Scrape a shop: guides/scrape-a-shop.md
+      - Collect 10,000 URLs: guides/many-urls.md
+      - List items, then fetch their details: guides/items.md
+      - Many customer databases: guides/many-databases.md
+      - Many hosts: guides/many-hosts.md
+      - Deploy a folder from git: guides/tasks-in-git.md
+      - Airflow and dbt: guides/airflow-and-dbt.md
+      - Load a warehouse: guides/warehouses.md
       - Examples: repository/examples/README.md
-      - Troubleshooting: troubleshooting.md
+  - Tasks:
+      - Connections: tasks/connections.md
+      - Cloud roles and secrets from commands: tasks/cloud-roles.md
+      - Several tables in one task: tasks/tables.md
+      - Change data capture: tasks/changes.md
+      - Cursors and state: tasks/reloading.md
+      - Doubts and gaps: tasks/doubts.md
+      - Scheduling: tasks/scheduling.md
+      - Dependencies and steps: tasks/orchestration.md
+      - Read here, write there: tasks/placement.md
+      - Rate and concurrency limits: tasks/rates.md
+      - Cache: tasks/cache.md
+      - Predictions and anomalies: tasks/predictions.md
+  - Standalone:
+      - Copy with one command: standalone/copy.md
+      - Compare a copy with its source: standalone/diff.md
+      - Migrate a database: standalone/migrate.md
+      - Structure in a migration: standalone/migration-structure.md
+  - Operate:
+      - The mesh:
+          - Running a mesh: operate/mesh.md
+          - Node roles: operate/node-roles.md
+          - Deployment files: repository/examples/deploy/README.md
+          - Limits: operate/sizing.md
+          - Resources: operate/resources.md
+          - Settings: operate/settings.md
+          - Tenants: operate/tenants.md
+          - External stores: operate/stores.md
+      - Several locations:
+          - Several regions: operate/regions.md
+          - Sites behind firewalls: operate/sites.md
+          - Options of a site: operate/site-options.md
+          - Several meshes: operate/meshes.md
+      - Monitoring:
+          - Terminal: operate/monitoring.md
+          - Web page: operate/web-page.md
+          - A task on the web page: operate/page-task.md
+          - Alerts: operate/alerts.md
+          - Troubleshooting: operate/troubleshooting.md
+      - Protecting data:
+          - Backup and restore: operate/backup.md
+          - Retention and erasure: operate/retention.md
+  - Security:
+      - Security: SECURITY.md
+      - Hardening: security/hardening.md
+      - OpenID Connect: security/access.md
+      - Encryption at rest: security/encryption.md
+      - Database privileges: security/privileges.md
+  - Develop:
+      - Control tasks with curl: develop/curl.md
+      - Python client: develop/client.md
+      - Writing a plugin: develop/writing-plugins.md
+  - Plugins:
+      - Overview: plugins/README.md
+      - SQL databases: plugins/sql.md
+      - Changes from PostgreSQL: plugins/postgresql-changes.md
+      - Changes from MySQL: plugins/mysql-changes.md
+      - Other SQL databases: plugins/sqlalchemy.md
+      - DuckDB: plugins/duckdb.md
+      - REST APIs: plugins/http.md
+      - All file formats: plugins/files.md
+      - Azure, GCS and SFTP: plugins/places.md
+      - CSV: plugins/csv.md
+      - Parquet: plugins/parquet.md
+      - Delta Lake: plugins/delta.md
+      - JSON Lines: plugins/jsonl.md
+      - JSON: plugins/json.md
+      - Excel: plugins/excel.md
+      - XML: plugins/xml.md
+      - Avro: plugins/avro.md
+      - Apache Iceberg: plugins/iceberg.md
+      - Lines of text: plugins/lines.md
+      - ClickHouse: plugins/clickhouse.md
+      - MongoDB: plugins/mongodb.md
+      - Changes from MongoDB: plugins/mongodb-changes.md
+      - Redis: plugins/redis.md
+      - Read from Kafka: plugins/kafka.md
+      - Write to Kafka: plugins/kafka-sink.md
+      - Debezium's change events: plugins/debezium.md
+      - RabbitMQ: plugins/rabbitmq.md
+      - Web sites and feeds: plugins/web.md
+      - Logins, JavaScript and downloads: plugins/web-sessions.md
+      - Singer, Airbyte and programs: plugins/programs.md
+      - The fields transform: plugins/fields.md
+      - The python source: plugins/python-source.md
+      - The python transform: plugins/python.md
+      - The schema transform: plugins/schema.md
+      - Benchmark plugins: plugins/bench.md
   - Reference:
-      - Task file: task-file.md
-      - Commands: commands.md
-      - Python client: client.md
-      - Writing a plugin: writing-plugins.md
-      - Plugin API: api/plugins.md
-      - Client API: api/client.md
-      - Results of the client: api/results.md
-      - Types: types.md
-      - Database privileges: privileges.md
-      - Structure in a migration: migration-structure.md
-      - Guarantees: guarantees.md
-      - Doubts and gaps: doubts.md
+      - Task file: reference/task-file.md
+      - Commands: reference/commands.md
+      - Types: reference/types.md
+      - Guarantees: reference/guarantees.md
+      - Plugin API: reference/api/plugins.md
+      - Client API: reference/api/client.md
+      - Results of the client: reference/api/results.md
       - node.toml: repository/node.example.toml.md
       - Change log: repository/CHANGELOG.md
-      - Sources, sinks and transforms:
-          - Overview: plugins/README.md
-          - SQL databases: plugins/sql.md
-          - Changes from PostgreSQL: plugins/postgresql-changes.md
-          - Changes from MySQL: plugins/mysql-changes.md
-          - Other SQL databases: plugins/sqlalchemy.md
-          - DuckDB: plugins/duckdb.md
-          - REST APIs: plugins/http.md
-          - All file formats: plugins/files.md
-          - CSV: plugins/csv.md
-          - Parquet: plugins/parquet.md
-          - Delta Lake: plugins/delta.md
-          - JSON Lines: plugins/jsonl.md
-          - JSON: plugins/json.md
-          - Excel: plugins/excel.md
-          - XML: plugins/xml.md
-          - Avro: plugins/avro.md
-          - Apache Iceberg: plugins/iceberg.md
-          - Lines of text: plugins/lines.md
-          - ClickHouse: plugins/clickhouse.md
-          - MongoDB: plugins/mongodb.md
-          - Changes from MongoDB: plugins/mongodb-changes.md
-          - Redis: plugins/redis.md
-          - Read from Kafka: plugins/kafka.md
-          - Write to Kafka: plugins/kafka-sink.md
-          - Debezium's change events: plugins/debezium.md
-          - RabbitMQ: plugins/rabbitmq.md
-          - Web sites and feeds: plugins/web.md
-          - Logins, JavaScript and downloads: plugins/web-sessions.md
-          - Singer, Airbyte and programs: plugins/programs.md
-          - The fields transform: plugins/fields.md
-          - The python source: plugins/python-source.md
-          - The python transform: plugins/python.md
-          - The schema transform: plugins/schema.md
-          - Benchmark plugins: plugins/bench.md
-  - Operating:
-      - Running a mesh:
-          - Overview: operating.md
-          - Deployment files: repository/examples/deploy/README.md
-          - Settings: settings.md
-          - Node roles: node-roles.md
-          - Resources: resources.md
-          - Cache: cache.md
-          - External stores: stores.md
-          - Several meshes: meshes.md
-          - Limits: limits.md
-      - Monitoring:
-          - Web page: page.md
-          - A task on the web page: page-task.md
-          - Terminal: watching.md
-          - Alerts: alerts.md
-          - Predictions and anomalies: predictions.md
-      - Protecting data:
-          - Backup and restore: backup.md
-          - Encryption at rest: encryption.md
-          - Retention and erasure: retention.md
-      - Access and security:
-          - Security: SECURITY.md
-          - Hardening: hardening.md
-          - Tenants: tenants.md
-          - Options of a site: site-options.md
-          - OpenID Connect: sign-in.md
   - Internals:
       - How the mesh works: internals/mesh.md
       - Architecture: internals/architecture.md

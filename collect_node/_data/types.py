@@ -1,4 +1,4 @@
-"""The one type system of all sources and sinks. docs/types.md shows how each system maps to it.
+"""The one type system of all sources and sinks. docs/reference/types.md shows how each system maps to it.
 
     type                             Python form        JSON form
     boolean                          bool               true

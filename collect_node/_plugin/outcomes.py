@@ -12,7 +12,7 @@ shard over, or a retry, meets that evidence again. Nothing has to be remembered.
 A doubt needs evidence. Something that merely could happen is a note, or nothing. Otherwise users dismiss everything.
 
 The `kind` of a doubt or a gap is its name in `expect.dismiss`. Task files have it, so it must never change. Its
-`summary` is shown by the main mesh if the full text has to stay at a site. `docs/doubts.md` explains each one.
+`summary` is shown by the main mesh if the full text has to stay at a site. `docs/tasks/doubts.md` explains each one.
 """
 
 from collections.abc import Callable, Sequence

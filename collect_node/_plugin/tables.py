@@ -35,7 +35,10 @@ TableName = Annotated[
 ]
 ColumnTypes = Annotated[
     dict[str, str],
-    about("The [types](../types.md) of new columns. By default they follow the source.", {"price": "decimal(10,2)"}),
+    about(
+        "The [types](../reference/types.md) of new columns. By default they follow the source.",
+        {"price": "decimal(10,2)"},
+    ),
 ]
 OnDeleteOption = Annotated[
     OnDelete | None,

@@ -1,4 +1,4 @@
-"""Sites: nodes that dial out to this mesh and deliver records to it. See docs/sites.md."""
+"""Sites: nodes that dial out to this mesh and deliver records to it. See docs/operate/sites.md."""
 
 from typing import Annotated, Any, Literal
 

@@ -43,7 +43,7 @@ def _check_sql_url(url: str) -> None:
 
 def _declare_store_section(store: str, purpose: str, pattern: str, example: str) -> type[StoreConfig]:
     """Return the struct of a store's section. Its `url` must match `pattern`. Only SQL databases have the key `tls`."""
-    description = f"Optional: {purpose} (docs/stores.md). Give all nodes the same stores."
+    description = f"Optional: {purpose}. Give all nodes the same stores."
     is_sql = store in ("mysql", "postgresql")
 
     def parse_url(raw: Any, base: Path) -> str:
@@ -74,10 +74,15 @@ def _declare_store_section(store: str, purpose: str, pattern: str, example: str)
 STORES = {
     store: _declare_store_section(store, *details)
     for store, *details in (
-        ("mysql", "tasks and runs as tables", rf"(mysql|mariadb)://\S+@{_DATABASE}", "mysql://user@host/database"),
-        ("postgresql", "the same tables", rf"postgres(ql)?://\S+@{_DATABASE}", "postgresql://user@host/database"),
-        ("mongodb", "tasks, runs and dead letters", rf"mongodb(\+srv)?://{_DATABASE}", "mongodb://user@host/database"),
-        ("rabbitmq", "tasks from a queue, events to an exchange", r"amqps?://\S+", "amqp://user@host/vhost"),
-        ("redis", "the second level of the cache", r"rediss?://[^\s/]+(/\d*)?", "redis://host:6379/0"),
+        ("mysql", "mirrors tasks and runs into tables, for reports",
+         rf"(mysql|mariadb)://\S+@{_DATABASE}", "mysql://user@host/database"),
+        ("postgresql", "mirrors tasks and runs into tables, for reports",
+         rf"postgres(ql)?://\S+@{_DATABASE}", "postgresql://user@host/database"),
+        ("mongodb", "mirrors tasks, runs and dead letters as documents",
+         rf"mongodb(\+srv)?://{_DATABASE}", "mongodb://user@host/database"),
+        ("rabbitmq", "accepts tasks from a queue, and publishes events to an exchange",
+         r"amqps?://\S+", "amqp://user@host/vhost"),
+        ("redis", "adds a level to the cache that all nodes share",
+         r"rediss?://[^\s/]+(/\d*)?", "redis://host:6379/0"),
     )
 }  # fmt: skip

@@ -915,8 +915,11 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
     return round(read * (1.0 - progress) / progress / rate, 1)
 
 
-LOST_REGION_GUIDE = 'if it is gone for good, see "When a region is lost for good" in docs/regions.md'
-"""The advice in a message about an unreachable region. It names no command, because the region may still work."""
+LOST_REGION_REMEDY = (
+    "if it is gone for good, first make sure that its nodes are stopped, then forget them one at a time, as "
+    "`collect cluster drain --help` explains"
+)
+"""The advice in a message about an unreachable region. It has no command to paste, as the region may still work."""
 
 
 def explain_blocked_task(core: Core, task: LiveTask, *, with_failures: bool = True) -> tuple[str, str] | None:
@@ -975,7 +978,7 @@ def _explain_unreachable_region(task: LiveTask) -> str:
         )
     return (
         f'waits for region {home}: none of its nodes can be reached, and on_partition is "pause"; it continues when '
-        f"the region is back; {LOST_REGION_GUIDE}"
+        f"the region is back; {LOST_REGION_REMEDY}"
     )
 
 

@@ -38,6 +38,10 @@ from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 
 MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
+_PLACEHOLDER_REMEDY = (
+    "write the value itself, or use {page}, {offset}, {cursor}, {since}, {until}, {now}, {token}, {parent.FIELD} or "
+    "{due:FORMAT}"
+)
 
 
 class Endpoint(PluginOptions, kw_only=True):
@@ -106,7 +110,7 @@ class Endpoint(PluginOptions, kw_only=True):
         for field in ("url", "params", "headers", "body"):
             template = getattr(self, field)
             if template and (fault := find_misspelling(template)):
-                raise InvalidOption(field, fault, remedy="see the placeholders in docs/plugins/http.md")
+                raise InvalidOption(field, fault, remedy=_PLACEHOLDER_REMEDY)
         for field in ("records", "next", "has_more"):
             check_selector(field, getattr(self, field))
         self._check_paging()

@@ -120,7 +120,8 @@ class MongoSinkOptions(MongoOptions, kw_only=True):
     types: Annotated[
         dict[str, str],
         about(
-            "The [types](../types.md) to store fields with, or `objectid`. A dot leads into objects and lists.",
+            "The [types](../reference/types.md) to store fields with, or `objectid`. "
+            "A dot leads into objects and lists.",
             {"_id": "objectid", "paid_at": "date", "items.price": "decimal"},
         ),
     ] = msgspec.field(default_factory=dict)

@@ -51,7 +51,7 @@ FROM_NATIVE = {
     "date": "timestamp",
     **dict.fromkeys(("object", "array", "all others"), "json"),
 }
-"""What `infer_schema` gives for each BSON type, as docs/types.md shows it."""
+"""What `infer_schema` gives for each BSON type, as docs/reference/types.md shows it."""
 TO_NATIVE = {
     "boolean": "bool",
     **dict.fromkeys(("int8", "int16", "int32", "uint8", "uint16"), "int"),
@@ -65,7 +65,7 @@ TO_NATIVE = {
     "struct": "object",
     **dict.fromkeys(("json", "null"), "that of each value"),
 }
-"""The BSON type of each kind, as docs/types.md and `collect try` show it."""
+"""The BSON type of each kind, as docs/reference/types.md and `collect try` show it."""
 _PLAIN_CLASSES = {str, float, bool, bytes, Int64, type(None)}
 
 

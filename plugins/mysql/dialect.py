@@ -91,7 +91,7 @@ from plugins.sql.values import (
 )
 
 OLDEST_TESTED = {"MySQL": "5.7", "MariaDB": "10.11"}
-"""The versions that docs/install.md names."""
+"""The versions that docs/start/install.md names."""
 BINARY_CHARSET = 63
 """The character set of columns that hold bytes."""
 FETCH_ROWS = 500

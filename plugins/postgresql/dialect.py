@@ -111,7 +111,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 OLDEST_TESTED = "12"
-"""The version that docs/install.md names."""
+"""The version that docs/start/install.md names."""
 APPLICATION_NAME = "collect-node"
 """Begins the `application_name` of each transaction."""
 LOCK_TIMEOUT = "55P03"

@@ -102,7 +102,7 @@ def test_the_smallest_plugins_of_the_guide_run_on_a_node(tmp_path: Path, monkeyp
     site = tmp_path / "site"
     (metadata := site / "guide-1.dist-info").mkdir(parents=True)
     for kind in ("source", "sink"):
-        (code,) = read_blocks(DOCS / "writing-plugins.md", "python", f"The smallest {kind}")
+        (code,) = read_blocks(DOCS / "develop" / "writing-plugins.md", "python", f"The smallest {kind}")
         assert len(code.splitlines()) < 20
         assert code.count(" def ") == 1
         (site / f"guide_{kind}.py").write_text(code)

@@ -18,7 +18,7 @@ JOBS = [
 ]
 """The guides that begin with setup.md, in groups that run side by side."""
 TUTORIALS = [
-    *([page] for page in ("README.md", "docs/tutorial.md", "examples/README.md", "docs/sites.md")),
+    *([page] for page in ("README.md", "docs/start/tutorial.md", "examples/README.md", "docs/operate/sites.md")),
     ["docs/guides/filter-compute-mask.md"],
     ["docs/guides/python-source.md"],
     ["docs/guides/tasks-in-git.md"],
@@ -30,8 +30,8 @@ GUIDES = [page for page in ALL_PAGES if not any(page == ROOT / name for names in
 """Pages from which a reader takes single examples."""
 INSTALL_PAGES = [
     DOCS / "internals" / "releasing.md",
-    DOCS / "install.md",
-    DOCS / "writing-plugins.md",
+    DOCS / "start" / "install.md",
+    DOCS / "develop" / "writing-plugins.md",
     FTP_EXAMPLE / "README.md",
 ]
 """Their commands install packages. `make install-test` runs them."""

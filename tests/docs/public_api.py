@@ -1,4 +1,4 @@
-"""A Griffe extension that decides what the API reference in docs/api shows.
+"""A Griffe extension that decides what the API reference in docs/reference/api shows.
 
 A method, an attribute or an argument is left out if its description begins with "Internal." Attributes are described
 under `Attributes:` in the docstring of their class, so they get no entries of their own.

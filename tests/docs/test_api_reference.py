@@ -30,7 +30,7 @@ from tests.support.waiting import HANG_TIMEOUT
 from tests.tools.reference import ROOT
 
 __all__ = ["module_node"]
-PAGES = sorted((DOCS / "api").glob("*.md"))
+PAGES = sorted((DOCS / "reference" / "api").glob("*.md"))
 ENTRIES = [path for page in PAGES for path in re.findall(r"^::: (.*)", page.read_text(), re.MULTILINE)]
 ORDERS = "id,total\n1,5\n2,20\n"
 
@@ -124,7 +124,7 @@ def test_each_attribute_is_either_described_or_marked_as_internal() -> None:
 def test_the_pages_show_nothing_internal(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--quiet", "--site-dir", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True)
-    source = "".join((tmp_path / "api" / f"{page.stem}.html").read_text() for page in PAGES)
+    source = "".join((tmp_path / "reference" / "api" / f"{page.stem}.html").read_text() for page in PAGES)
     assert 'id="collect_node.plugin.PluginContext.Locks.hold"' in source
     assert re.findall(r"\b_plugin\b|InternalContext|Internal\.|planned_bytes|list_selector_matches", source) == []
 

@@ -1,4 +1,4 @@
-"""The example of docs/client.md works."""
+"""The example of docs/develop/client.md works."""
 
 import os
 import subprocess
@@ -12,7 +12,7 @@ from tests.node.running import RunningNode, module_node
 from tests.support.waiting import HANG_TIMEOUT
 
 __all__ = ["module_node"]
-PAGE = DOCS / "client.md"
+PAGE = DOCS / "develop" / "client.md"
 
 
 @pytest.mark.slow

@@ -30,8 +30,14 @@ from tests.support.servers import find_program
 
 T = TypeVar("T")
 
-REFERENCE = DOCS / "commands.md"
-TESTED_ELSEWHERE = (REFERENCE, DEPLOY_README, *INSTALL_PAGES, DOCS / "copy.md", DOCS / "guides/daily-loads.md")
+REFERENCE = DOCS / "reference" / "commands.md"
+TESTED_ELSEWHERE = (
+    REFERENCE,
+    DEPLOY_README,
+    *INSTALL_PAGES,
+    DOCS / "standalone" / "copy.md",
+    DOCS / "guides/daily-loads.md",
+)
 PAGES = [page for page in GUIDES if read_commands(page) and page not in TESTED_ELSEWHERE]
 FINAL_COMMANDS = ("collect-node(?! --verify)|collect (cluster drain|token re.*-node)", "collect-node --verify|cp -a")
 """These come after all other commands: first those that change the members, then those that need a stopped node."""
@@ -119,7 +125,9 @@ FILES = {
     "shops.csv": "id\nacme\n",
     "sales.toml": WEATHER.replace("weather", "sales"),
     "orders.toml": WEATHER.replace("weather", "orders") + 'mode = "incremental"\nincremental = {field = "at"}',
-    "tasks/staged.toml": next(text for text in read_blocks(DOCS / "task-file.md", "toml") if "${STAGE" in text),
+    "tasks/staged.toml": next(
+        text for text in read_blocks(DOCS / "reference" / "task-file.md", "toml") if "${STAGE" in text
+    ),
     "tasks.jsonl": '{"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}',
     "moving.toml": WEATHER.replace("weather", "moving"),
     "unusual.toml": 'name = "unusual"\nsource = {plugin = "bench", records = 7}\nsink.plugin = "discard"\n'
@@ -261,7 +269,7 @@ def _browser(pages: list[Path], monkeypatch: pytest.MonkeyPatch) -> Iterator[Non
 
 def _write_contexts(nodes: list[RunningNode]) -> None:
     """The file of the guide, with our addresses. A mesh that it lacks is added."""
-    (text,) = read_blocks(DOCS / "meshes.md", "toml")
+    (text,) = read_blocks(DOCS / "operate" / "meshes.md", "toml")
     (folder := Path("home/.config/collect")).mkdir(parents=True)
     for node in nodes:
         (folder / f"{node.name}.token").symlink_to(node.app.api_token.path)

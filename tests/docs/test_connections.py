@@ -1,4 +1,4 @@
-"""Follows docs/connections.md with a real node, PostgreSQL and an SSH server."""
+"""Follows docs/tasks/connections.md with a real node, PostgreSQL and an SSH server."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ from tests.node.running import RunningNode
 from tests.support.connections import PASSWORD, create_shop
 from tests.support.servers import find_program
 
-PAGE = DOCS / "connections.md"
+PAGE = DOCS / "tasks" / "connections.md"
 CERTIFICATE = "req -x509 -newkey ed25519 -nodes -subj /CN=client -keyout client.key -out client.pem"
 
 

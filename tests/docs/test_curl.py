@@ -40,7 +40,7 @@ async def wait_for_printed_event(
 async def test_a_task_is_controlled_through_any_node(tmp_path: Path) -> None:
     for program in ("curl", "jq"):
         find_program(program)
-    blocks = read_blocks(DOCS / "curl.md", "sh curl")
+    blocks = read_blocks(DOCS / "develop" / "curl.md", "sh curl")
     submit, run, wait, log, pause, resume, retry, list_paused, follow, cancel, delete = blocks
 
     async with Mesh(tmp_path) as mesh:

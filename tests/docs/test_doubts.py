@@ -11,7 +11,7 @@ from collect_node._plugin.outcomes import DISMISSIBLE
 from collect_node.schema.spec import Expectations
 from tests.docs.blocks import read_blocks
 
-PAGE = Path(__file__).parents[2] / "docs" / "doubts.md"
+PAGE = Path(__file__).parents[2] / "docs" / "tasks" / "doubts.md"
 
 
 @pytest.mark.parametrize("effect", ["doubt", "gap"])

@@ -133,7 +133,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
 @pytest.mark.costly
 def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
     """Its Python blocks are one module, with tests of its own."""
-    code = "\n\n".join(read_blocks(DOCS / "writing-plugins.md", "python"))
+    code = "\n\n".join(read_blocks(DOCS / "develop" / "writing-plugins.md", "python"))
     (tmp_path / "test_guide.py").write_text(code + GUIDE_TESTS)
     command = [
         sys.executable,
@@ -159,7 +159,7 @@ def test_the_plugins_of_the_guide_keep_the_contract(tmp_path: Path) -> None:
 
 def test_the_guide_quotes_the_example_package_exactly() -> None:
     """tests/plugins/test_example_package.py runs that code."""
-    [quotation] = read_blocks(DOCS / "writing-plugins.md", "python ftp")
+    [quotation] = read_blocks(DOCS / "develop" / "writing-plugins.md", "python ftp")
     assert quotation in (FTP_EXAMPLE / "collect_ftp" / "source.py").read_text()
 
 
@@ -179,7 +179,7 @@ def test_each_row_of_a_table_is_one_line(page: Path) -> None:
 
 def test_the_commands_that_sentences_name_exist() -> None:
     text = " ".join("".join(page.read_text() for page in ALL_PAGES).split())
-    parts = (DOCS / "commands.md").read_text().split("## ")[1:]
+    parts = (DOCS / "reference" / "commands.md").read_text().split("## ")[1:]
     helps = {part.partition("\n")[0]: part for part in parts}
     for part in render_full_help().split("## ")[1:]:  # the page names some options only once
         if (name := part.partition("\n")[0]) in helps:
@@ -276,11 +276,11 @@ def _read_anchors(page: Path) -> set[str]:
 
 @pytest.mark.slow
 def test_the_messages_that_are_explained_exist() -> None:
-    """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
+    """Each message of docs/operate/troubleshooting.md is a part of a text in the code; … stands for what varies."""
     modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]
     nodes = (node for path in modules for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant))
-    page = (ROOT / "docs" / "troubleshooting.md").read_text()
+    page = (ROOT / "docs" / "operate" / "troubleshooting.md").read_text()
     explained = re.findall(r"^\| `([^`]*)` \|", page, re.MULTILINE)
     assert explained
     assert [message for message in explained if not all(part in texts for part in message.split("…"))] == []

@@ -39,7 +39,7 @@ def create_user(base: ScratchDatabase, grants: str) -> str:
 @pytest.mark.parametrize("job", JOBS)
 def test_the_listed_privileges_are_enough(base: ScratchDatabase, job: str) -> None:
     sink = ScratchDatabase(base.server)
-    blocks = read_blocks(DOCS / "privileges.md", "sql")
+    blocks = read_blocks(DOCS / "security" / "privileges.md", "sql")
     urls = list(map(create_user, (base, sink), blocks[:2] if base.url.startswith("postgresql") else blocks[2:]))
 
     def copy_after(*changes: str, options: tuple[str, ...] = ()) -> None:

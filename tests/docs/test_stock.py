@@ -90,7 +90,7 @@ def test_the_groups_of_entry_points_are_those_of_the_example_packages() -> None:
         return {group for text in texts for group in tomllib.loads(text)["project"]["entry-points"]}
 
     packages = [file.read_text() for file in ROOT.glob("examples/*/pyproject.toml")]
-    assert list_groups(read_blocks(ROOT / "docs/writing-plugins.md", "toml pyproject")) <= list_groups(packages)
+    assert list_groups(read_blocks(ROOT / "docs/develop/writing-plugins.md", "toml pyproject")) <= list_groups(packages)
 
 
 def test_each_way_to_deploy_is_tried() -> None:

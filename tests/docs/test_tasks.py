@@ -93,14 +93,14 @@ async def test_the_example_tasks_for_servers_collect_records(
     await shop.fill_rabbitmq(rabbitmq)
     bucket.put("shop-exports/sales/march.csv", shop.SALES.encode())
     postgres.run(*(f'CREATE DATABASE "{name}"' for name in TASKS if "postgresql://" in TASKS[name]))
-    shop.fill_postgresql(f"{postgres.server}/streams-1")
+    shop.fill_postgresql(f"{postgres.server}/tables-1")
     for name in (name for name in TASKS if "postgresql://replica@" in TASKS[name]):
         ScratchDatabase(postgresql_logical).run(f'CREATE DATABASE "{name}"')
         shop.fill_postgresql(f"{postgresql_logical}/{name}")
     addresses = {
         r'mysql://[^"]+': mysql.url.replace("root", "reader"),
         r'postgresql://(?!replica@|reader@source)[^"]+': f"{postgres.server}/NAME",
-        r'postgresql://reader@source[^"]+': f"{postgres.server}/streams-1",
+        r'postgresql://reader@source[^"]+': f"{postgres.server}/tables-1",
         r'postgresql://replica@[^"]+': f"{postgresql_logical}/NAME",
         r"mongodb://reader@db\S+\?": f"{mongodb.replace('//', '//reader@')}/docs?",
         r'mongodb://reader@db[^"]+': f"{mongodb}/docs",
@@ -131,5 +131,5 @@ async def test_the_example_tasks_for_servers_collect_records(
     finally:
         async with ScratchQueue(rabbitmq).open_channel() as channel:
             await channel.queue_delete("collect.tasks")  # another test declares it with other arguments
-    (query,) = read_blocks(DOCS / "stores.md", "sql")
+    (query,) = read_blocks(DOCS / "operate" / "stores.md", "sql")
     assert {"name": "sql-1", "runs": 1, "records": 1} in reports.fetch_rows(query)

@@ -337,7 +337,7 @@ async def test_sql_needs_the_permission_at_submit_and_at_each_run(
 
 async def test_steps_alone_run_after_two_loads(node: RunningNode, client: AsyncClient, postgresql: str) -> None:
     db = ScratchDatabase(postgresql)
-    (example,) = read_blocks(DOCS / "orchestration.md", "toml steps")
+    (example,) = read_blocks(DOCS / "tasks" / "orchestration.md", "toml steps")
     spec = tomllib.loads(example) | ONCE | {"after": ["one", "two"]}
     spec["steps"].append({"connection": "dwh", "sql": "CREATE TABLE pairs AS SELECT count(*) AS n FROM one, two"})
     await client.add_connection("dwh", db.url)
@@ -412,7 +412,7 @@ async def test_a_load_becomes_a_task_of_steps_and_back(node: RunningNode, client
 async def test_the_examples_of_the_documentation_form_a_chain(
     node: RunningNode, client: AsyncClient, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    report, orders = read_blocks(DOCS / "orchestration.md", "toml chain")
+    report, orders = read_blocks(DOCS / "tasks" / "orchestration.md", "toml chain")
     (node.root / "orders.csv").write_text("country,total\nDE,1\nDE,2\n")
     await client.store_secret("DWH_PASSWORD", "guest")
     await client.submit_task(make_task(node.root, "customers"))

@@ -1,4 +1,4 @@
-"""The oldest servers that docs/install.md names, as sinks of copies, mirrors and migrations."""
+"""The oldest servers that docs/start/install.md names, as sinks of copies, mirrors and migrations."""
 
 import tempfile
 from collections.abc import Iterator

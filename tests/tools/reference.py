@@ -57,13 +57,13 @@ EXPLAINED = (
     r"(?<=## collect sites\n\n).*?(?=### )",  # it is the help of `collect sites list`
     r' \*\[default: ""\]\*',
 )
-"""Parts of the help that docs/commands.md says once, such as how to choose a node, or that its layout shows."""
+"""Parts of the help that the page of commands says once, such as how to choose a node, or that its layout shows."""
 TASK_FILTER = re.compile(r"^\* `--[^`]+`: (?:Tasks\b.*|All tasks\.)\n", re.MULTILINE)
-"""The help of an option that selects tasks. docs/commands.md lists those that several commands share once."""
+"""The help of an option that selects tasks. docs/reference/commands.md lists those that several commands share once."""
 USAGE = re.compile(r"```console\ncollect(?: [a-z][a-z-]*)+ (?P<arguments>[^\n]*)\n```\n\n")
 """The usage line of a command."""
 STORE_TABLES = frozenset(STORE_OPTIONS.values())
-"""The tables of options that all file plugins share. docs/places.md lists them once."""
+"""The tables of options that all file plugins share. docs/plugins/places.md lists them once."""
 FILE_PLUGINS = {
     "source": ("csv", "avro", "excel", "json", "jsonl", "lines", "parquet", "xml"),
     "sink": ("csv", "jsonl", "parquet"),
@@ -255,7 +255,7 @@ def _render_shared_options(part: str, home: Home, shared: Sequence[OptionDoc]) -
 def _find_equal_table(part: str, table: TableDoc) -> str:
     """The link to the place that has exactly these options, relative to docs/. Empty if there is none."""
     if (key := table.path.rpartition(".")[2]) in STORE_TABLES:
-        return f"places.md#{key}"
+        return f"plugins/places.md#{key}"
     for home in _list_homes(part, table):
         options = _describe_home(home)
         if len(options) == len(table.options) == len(_select_shared(table.options, options)):

@@ -1,4 +1,6 @@
-"""Sites: nodes that only dial out, run the tasks of a main mesh, and deliver their records to it. See docs/sites.md.
+"""Sites: nodes that only dial out, run the tasks of a main mesh, and deliver their records to it.
+
+docs/operate/sites.md describes them for users.
 
     protocol  what the two sides send each other to join and to compare
     jobs      the receiver, which runs in a worker of the main mesh

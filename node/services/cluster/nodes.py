@@ -20,7 +20,7 @@ from node.base.clock import read_boottime
 from node.base.logs import get_logger
 from node.base.problems import Refused, build_refusal
 from node.core.machine import Core
-from node.core.task_view import LOST_REGION_GUIDE
+from node.core.task_view import LOST_REGION_REMEDY
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref
@@ -216,7 +216,7 @@ class NodeControl:
             detail = str(error)
             member = self._core.ownership.members[node_id]
             if node_id in RegionView(self._core).hidden_nodes:
-                detail += f"; its region {member.meta.region} is down or cut off; {LOST_REGION_GUIDE}"
+                detail += f"; its region {member.meta.region} is down or cut off; {LOST_REGION_REMEDY}"
             elif order.action == "drain" and member.state is MemberState.DEAD:
                 detail += f"; if it is gone for good: collect cluster drain {node_id} --forget"
             raise build_refusal(503, "no-answer", detail, retry_after=1.0) from None

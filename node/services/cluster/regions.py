@@ -20,7 +20,7 @@ from node.base.calls import REGION_CONCERN_PREFIX
 from node.base.clock import read_boottime, read_wall_ms
 from node.base.logs import get_logger
 from node.core.machine import Core
-from node.core.task_view import LOST_REGION_GUIDE, format_timestamp
+from node.core.task_view import LOST_REGION_REMEDY, format_timestamp
 from node.spec.units import format_duration
 
 CHECKS_BEFORE_WARNING = 2
@@ -137,7 +137,7 @@ class RegionView:
             id=REGION_CONCERN_PREFIX + region,
             what=f"region {region} cannot be reached from region {self._tracker.own}: {state}",
             effect="; ".join(effects),
-            remedy=f"{remedy}; {LOST_REGION_GUIDE}",
+            remedy=f"{remedy}; {LOST_REGION_REMEDY}",
             since=self._format_loss_time(region),
         )
 

@@ -16,7 +16,7 @@ class TypedJsonOptions(FileOptions, kw_only=True):
     types: Annotated[
         dict[str, str],
         about(
-            "The [types](../types.md) of fields, instead of the inferred ones.",
+            "The [types](../reference/types.md) of fields, instead of the inferred ones.",
             {"price": "decimal(12,2)", "sold": "date"},
         ),
     ] = {}

@@ -60,7 +60,7 @@ def test_a_generated_python_client_controls_tasks(node: RunningNode, document: d
     generator, python = PYTHON_TOOLS / "openapi-python-client", PYTHON_TOOLS / "python"
     if not generator.exists():
         pytest.skip("openapi-python-client is not installed: run `make servers`")
-    assert PYTHON_CONFIG in (ROOT / "docs/api/results.md").read_text()
+    assert PYTHON_CONFIG in (ROOT / "docs/reference/api/results.md").read_text()
     (tmp_path / "config.yaml").write_text(PYTHON_CONFIG)
     options = "--path openapi.json --config config.yaml --meta none --output-path collect_api --fail-on-warning"
     run_program(tmp_path, generator, "generate", *options.split())

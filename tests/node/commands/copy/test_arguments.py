@@ -56,7 +56,7 @@ def test_a_task_file_holds_any_value(task: dict[str, Any]) -> None:
     assert tomllib.loads(format_task_file(task)) == task
 
 
-@pytest.mark.parametrize("line", read_commands(DOCS / "copy.md"))
+@pytest.mark.parametrize("line", read_commands(DOCS / "standalone" / "copy.md"))
 def test_each_example_of_the_documentation_is_a_valid_task(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Standard input and output are replaced by files, so that the task can be saved."""
     monkeypatch.setattr("os.environ", {"HOME": str(Path.home())})

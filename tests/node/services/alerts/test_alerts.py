@@ -258,7 +258,7 @@ async def test_a_renamed_column_raises_an_alert(node: RunningNode, client: Async
 @pytest.mark.costly
 @pytest.mark.usefixtures("client")
 async def test_the_settings_of_the_guide_are_accepted() -> None:
-    lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "alerts.md").read_text(), re.MULTILINE)
+    lines = re.findall(r"^collect (config set .*)", (ROOT / "docs" / "operate" / "alerts.md").read_text(), re.MULTILINE)
     assert {await run_cli(f"{line} --plan") for line in lines} == {0}
 
 

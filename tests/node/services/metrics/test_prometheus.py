@@ -121,7 +121,7 @@ def test_prometheus_has_data_for_every_rule_and_every_panel(tmp_path: Path) -> N
         '0 < scrape_samples_scraped{job="collect"} < 500',
         *re.findall(r"collect_\w+(?:{.*?})?", " ".join(RULES.values())),
         *PANELS,
-        *read_blocks(DOCS / "cache.md", "promql"),
+        *read_blocks(DOCS / "tasks" / "cache.md", "promql"),
     ]
 
     def all_have_data() -> None:
