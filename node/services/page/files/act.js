@@ -2,6 +2,7 @@
 
 import { Problem, amend, hasRole, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
+import { drawProblem, drawSubmitForm } from './refusals.js';
 import { capitalize, count, prose } from './show.js';
 
 const MESSAGE_MS = { plain: 8000, bad: 20000, undo: 60000 };
@@ -59,30 +60,39 @@ export const button = (label, work, { kind = '', disabled = false, role = 'viewe
   return hasRole(role) && h('button', { class: kind, disabled, title, onclick }, label);
 };
 
-/**
- * Open a dialog with a form. Resolves to its FormData, or to null if the user leaves it.
- * `yes` and `no` are the labels of its buttons, and should say what they do. Without `yes`, it only informs.
- */
-export const openDialog = (title, content, { yes, no = 'Close', danger = false } = {}) =>
+/** Show a dialog. `drawContent` gets the function that closes it. Resolves to the argument of that function. */
+export const showDialog = (title, drawContent, kind) =>
   new Promise((resolve) => {
-    const finish = (result) => {
+    const close = (result = null) => {
       dialog.close();
       dialog.remove();
       resolve(result);
     };
-    const onsubmit = (event) => {
-      event.preventDefault();
-      finish(new FormData(event.target));
-    };
-    const actions = h('div.actions', null,
-      h('button', { type: 'button', onclick: () => finish(null) }, no),
-      yes && h(danger ? 'button.primary.danger' : 'button.primary', null, yes));
-    const form = h('form', { onsubmit }, h('h2', null, title), content, actions);
-    const dialog = h('dialog', { 'aria-label': title }, form);
-    dialog.addEventListener('cancel', () => finish(null));
+    const dialog = h('dialog', { class: kind, 'aria-label': title }, h('h2', null, title), drawContent(close));
+    dialog.addEventListener('cancel', () => close());
     document.body.append(dialog);
     dialog.showModal();
   });
+
+/**
+ * Open a dialog with a form. Resolves to its FormData, or to null if the user leaves it.
+ * @param {object} [settings]
+ * @param {string} [settings.yes] The label of the main button, which says what it does. Without it, the dialog informs.
+ * @param {string} [settings.no] The label of the button that leaves it.
+ * @param {Function} [settings.submit] Sends the FormData. If it throws a Problem, the dialog stays open and shows it.
+ * @param {string} [settings.refused] The title of such a refusal.
+ */
+export const openDialog = (title, content, { yes, no = 'Close', danger = false, submit, refused } = {}) =>
+  showDialog(title, (close) => drawSubmitForm(content, {
+    label: yes,
+    kind: danger && 'danger',
+    before: h('button', { type: 'button', onclick: () => close() }, no),
+    submit: async (form) => {
+      await submit?.(form);
+      close(form);
+    },
+    drawRefusal: (problem) => drawProblem(problem, refused),
+  }));
 
 /** Ask before something that cannot be undone. The first sentence of `question` is the title. */
 export const confirmed = async (question, yes, no = 'Go back') => {
@@ -97,11 +107,15 @@ onLosses(async (text) => {
   return (await openDialog('This would destroy data', sentences, buttons)) !== null;
 });
 
-/** Ask for texts. `fields`: [name, label, value]. Resolves to name -> text for those filled in, or to null. */
-export const asked = async (question, yes, fields) => {
+/**
+ * Ask for texts, and `submit` those that are filled in, by name. The dialog stays open if the API refuses them.
+ * `fields`: [name, label, value] for each. The name is the JSON pointer of the text in the request, without the slash.
+ */
+export const asked = (question, yes, fields, submit) => {
   const inputs = fields.map(([name, label, value]) => h('label', null, label, h('input', { name, value })));
-  const form = await openDialog(question, inputs, { yes, no: 'Go back' });
-  return form && Object.fromEntries([...form].filter(([, text]) => text));
+  const readTexts = (form) =>
+    Object.fromEntries([...form].map(([name, text]) => [name, text.trim()]).filter(([, text]) => text));
+  return openDialog(question, inputs, { yes, no: 'Go back', submit: (form) => submit(readTexts(form)) });
 };
 
 /** Ask for a rate limit, and give it to each of these tasks. */
@@ -109,12 +123,13 @@ export const slowDown = async (tasks) => {
   const getOldRate = (task) => task.spec.limits?.rate ?? null;
   const label = 'Rate, such as 50/s or 600/m. It applies at once. Leave it empty for no limit.';
   const subject = count(tasks.length, 'task');
-  const given = await asked(`Limit ${subject}`, 'Set the rate', [['rate', label, `${getOldRate(tasks[0]) ?? 100}/s`]]);
-  if (!given) return;
   const setRates = (getRate) => Promise.all(tasks.map((task) => amend(task.id, { limits: { rate: getRate(task) } })));
-  await setRates(() => Number(given.rate) || (given.rate ?? null));
-  const undo = { label: 'Undo the rate', work: () => setRates(getOldRate) };
-  say(`${subject} set to ${given.rate ?? 'no limit'}.`, { undo });
+  const submit = async ({ 'limits/rate': rate = null }) => {
+    await setRates(() => Number(rate) || rate);
+    const undo = { label: 'Undo the rate', work: () => setRates(getOldRate) };
+    say(`${subject} set to ${rate ?? 'no limit'}.`, { undo });
+  };
+  await asked(`Limit ${subject}`, 'Set the rate', [['limits/rate', label, `${getOldRate(tasks[0]) ?? 100}/s`]], submit);
 };
 
 const confirmCancel = (ids) => {
@@ -126,30 +141,36 @@ const confirmCancel = (ids) => {
 const postToEach = async (action, ids, body) => {
   const waiting = [...ids];
   const failures = [];
-  const warnings = [];
+  const answers = [];
   const postWaiting = async () => {
     while (waiting.length) {
       try {
-        warnings.push(...(await post(taskPath(waiting.pop(), action), body)).warnings);
+        answers.push(await post(taskPath(waiting.pop(), action), body));
       } catch (error) {
         failures.push(error);
       }
     }
   };
   await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, postWaiting));
-  return { failures, warnings };
+  return { failures, answers };
+};
+
+/** Report an action that the node has accepted. `answers`: one for each task. `undo`: see `say`. */
+export const reportControl = (action, answers, undo) => {
+  const warnings = answers.flatMap((answer) => answer.warnings);
+  if (answers.length) say(`${count(answers.length, 'task')} ${PAST_TENSE[action]}.`, { undo });
+  if (warnings.length) say(warnings.join(' '), { bad: true });
 };
 
 /** Run, pause, resume, retry or cancel each of these tasks, and report the result. */
 export const control = async (action, ids, body = {}) => {
   if (action === 'cancel' && !(await confirmCancel(ids))) return;
-  const { failures, warnings } = await postToEach(action, ids, body);
-  const done = ids.length - failures.length;
+  const { failures, answers } = await postToEach(action, ids, body);
   const undo = OPPOSITE[action] && { label: `Undo: ${OPPOSITE[action]}`, work: () => control(OPPOSITE[action], ids) };
-  if (done) say(`${count(done, 'task')} ${PAST_TENSE[action]}.`, { undo });
-  if (warnings.length) say(warnings.join(' '), { bad: true });
-  if (failures.length) {
-    say(`${count(failures.length, 'task')} could not be ${PAST_TENSE[action]}: ${failures[0].message}`, { bad: true });
+  reportControl(action, answers, undo);
+  for (const [mayHaveChanged, group] of Map.groupBy(failures, (failure) => failure.mayHaveChanged)) {
+    const outcome = mayHaveChanged ? 'may not have been' : 'could not be';
+    say(`${count(group.length, 'task')} ${outcome} ${PAST_TENSE[action]}: ${group[0].message}`, { bad: true });
   }
 };
 

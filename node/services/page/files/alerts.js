@@ -24,10 +24,11 @@ const endSilence = ({ id }) => remove(`/v1/silences/${id}`);
 const startSilence = async (alert) => {
   const tasksField = ['tasks', 'Tasks or sites, such as shop-*. Leave it empty for all alerts.', ''];
   const fields = [['expires', 'For how long', '2h'], ...(alert ? [] : [tasksField]), ['reason', 'Why', '']];
-  const given = await asked(alert ? 'Silence this alert' : 'Send no messages for a while', 'Silence it', fields);
-  if (!given) return;
-  const silence = await post('/v1/silences', { ...given, alert: alert?.id });
-  say(`Silenced for ${given.expires}.`, { undo: { label: 'Undo', work: () => endSilence(silence) } });
+  const submit = async (given) => {
+    const silence = await post('/v1/silences', { ...given, alert: alert?.id });
+    say(`Silenced for ${given.expires}.`, { undo: { label: 'Undo', work: () => endSilence(silence) } });
+  };
+  await asked(alert ? 'Silence this alert' : 'Send no messages for a while', 'Silence it', fields, submit);
 };
 
 const renderExamples = ({ examples, count: total, rule }) => {

@@ -17,10 +17,25 @@ export class Problem extends Error {
     this.losses = told.losses ?? [];
     this.code = told.fault?.code;
     this.remedies = told.fault?.remedies ?? [];
+    this.mayHaveChanged = Boolean(told.state_changed);
   }
 }
 
 const JSON_TYPE = 'application/json';
+const TIMEOUT_MS = 30000;
+const LONG_TIMEOUT_MS = 900000;
+/** These requests change nothing, although their method is POST. */
+const TRIAL = /\/(try|plan|format|test)(\?|$)|[?&]plan=true/;
+
+/** Previews and downloads take as long as their sources do. */
+const chooseTimeout = (path, headers) =>
+  (TRIAL.test(path) || headers.Accept || path.endsWith('/drill') ? LONG_TIMEOUT_MS : TIMEOUT_MS);
+
+const describeLostAnswer = (method, path) => {
+  const isChange = method !== 'GET' && !TRIAL.test(path) && !path.startsWith('/v1/sessions');
+  const detail = isChange ? 'No answer came. It is not known whether this was saved.' : 'This node does not answer.';
+  return new Problem({ status: 0, detail, state_changed: isChange });
+};
 
 /** Turn an integer that is too long for a number of JavaScript into its text, so that no digit is lost. */
 const keepDigits = (_, value, { source = '' } = {}) =>
@@ -34,12 +49,12 @@ const readJson = async (response) => {
 const send = async (method, path, headers, body) => {
   let response, answer;
   try {
-    response = await fetch(path, { method, headers, body });
+    response = await fetch(path, { method, headers, body, signal: AbortSignal.timeout(chooseTimeout(path, headers)) });
     if (response.ok) answeringNodes.add(response.headers.get('X-Collect-Node'));
     if (response.ok && headers.Accept) return await response.blob();
     answer = response.status === 204 ? null : await readJson(response);
   } catch {
-    throw new Problem({ status: 0, detail: 'This node does not answer.' });
+    throw describeLostAnswer(method, path);
   }
   if (!response.ok) throw new Problem(answer);
   return answer;

@@ -7,7 +7,7 @@ import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
 import { chooseNodeState } from './regions.js';
-import { card, duration, emptyState, prose } from './show.js';
+import { card, emptyState, prose } from './show.js';
 
 /**
  * The first part of the address -> the module of its view, and the function in it. A module is loaded on first use.
@@ -30,12 +30,13 @@ const VIEWS = {
 const TASK_VIEW = ['./task.js', 'task'];
 const MIN_REFRESH_MS = 2000;
 const MAX_REFRESH_MS = 6000;
+const PATIENCE_MS = 3500; // with the longest pause, a node that hangs is reported within ten seconds
 const PAUSE_FACTOR = 20; // a slow view is refreshed less often, so that an open page costs a node little
 
 const top = document.getElementById('top');
 const main = document.getElementById('main');
 let mesh = null; // the last overview
-let meshReadAt = 0;
+let shownAt = 0;
 let timer = 0;
 let latestRefresh = 0;
 let shownAddress = null;
@@ -50,7 +51,6 @@ const readMesh = async () => {
   mesh = await get('/v1/overview');
   mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
   for (const node of mesh.nodes) node.state = chooseNodeState(node, mesh);
-  meshReadAt = Date.now();
   setRole(mesh.role);
 };
 
@@ -60,15 +60,21 @@ const renderNotFound = (text = 'There is no page at this address.') =>
 const renderNodeLink = ({ name, addresses: { http } }) =>
   [h('a', { href: http.includes('://') ? http : `${location.protocol}//${http}` }, name), ' '];
 
+const hideOutage = () => main.querySelector('[data-key="outage"]')?.remove();
+
 /** Keep what was shown last, say how old it is, and offer the other nodes. */
-const renderOutage = (error) => {
+const showOutage = (message) => {
+  if (mesh) mesh.unreachable = true;
   const others = (mesh?.nodes ?? []).filter((node) => node.state === 'alive' && node.id !== mesh.node);
   const links = others.filter((node) => node.addresses.http).map(renderNodeLink);
   const notice = h('section.notice.bad', { role: 'alert', 'data-key': 'outage' },
-    h('strong', null, error.message),
-    meshReadAt > 0 && ` What you see is ${duration((Date.now() - meshReadAt) / 1000)} old.`,
+    h('strong', null, message),
+    shownAt > 0 && ` What you see is from ${new Date(shownAt).toLocaleTimeString()}.`,
     links.length > 0 && h('p', null, 'Go on with another node: ', links));
-  return [notice, [...main.children].filter((child) => child.dataset.key !== 'outage')];
+  const shown = main.querySelector('[data-key="outage"]');
+  if (shown) patch(shown, [...notice.childNodes]);
+  else main.prepend(notice);
+  patch(top, renderNavigation(parseAddress().page, mesh));
 };
 
 const renderProblem = (error) => {
@@ -77,9 +83,7 @@ const renderProblem = (error) => {
     return renderSignIn(refresh, error.type.endsWith('session-ended') ? error.message : '');
   }
   if (error.status === 404) return renderNotFound(error.message);
-  if (error.status) return [h('section.notice.bad', { role: 'alert' }, prose(error.message))];
-  if (mesh) mesh.unreachable = true;
-  return renderOutage(error);
+  return [h('section.notice.bad', { role: 'alert' }, prose(error.message))];
 };
 
 const loadView = async ({ page, ref }) => {
@@ -93,14 +97,25 @@ const loadView = async ({ page, ref }) => {
   }
 };
 
+/** Resolves to the content of the view, or to the Problem if the node does not answer. */
 const renderView = async (address) => {
   try {
     const [view] = await Promise.all([loadView(address), readMesh()]);
     return await view({ ...address, mesh, refresh });
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    return renderProblem(error);
+    return error.status ? renderProblem(error) : error;
   }
+};
+
+const showView = (address, content) => {
+  document.title = formatDocumentTitle(address.page, address.ref);
+  hideOutage();
+  patch(top, renderNavigation(address.page, mesh));
+  patch(main, [content]);
+  if (shownAddress !== location.hash) revealCurrentLink();
+  shownAddress = location.hash;
+  shownAt = Date.now();
 };
 
 const refresh = async () => {
@@ -108,14 +123,13 @@ const refresh = async () => {
   const thisRefresh = ++latestRefresh;
   const began = performance.now();
   const address = parseAddress();
-  const content = await renderView(address);
+  const reportSilence = () => thisRefresh === latestRefresh && showOutage('This node has not answered yet.');
+  const patience = setTimeout(reportSilence, PATIENCE_MS);
+  const content = await renderView(address).finally(() => clearTimeout(patience));
   if (thisRefresh !== latestRefresh) return;
-  document.title = formatDocumentTitle(address.page, address.ref);
-  patch(top, renderNavigation(address.page, mesh));
-  patch(main, [content]);
+  if (content instanceof Problem) showOutage(content.message);
+  else showView(address, content);
   main.removeAttribute('aria-busy');
-  if (shownAddress !== location.hash) revealCurrentLink();
-  shownAddress = location.hash;
   const pause = Math.min(MAX_REFRESH_MS, Math.max(MIN_REFRESH_MS, PAUSE_FACTOR * (performance.now() - began)));
   if (!main.querySelector('#sign-in-error')) timer = setTimeout(refreshIfVisible, pause);
 };

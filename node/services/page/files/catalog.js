@@ -3,7 +3,7 @@
 
 import { get } from './api.js';
 import { h, svg } from './dom.js';
-import { formatLabel } from './form.js';
+import { formatLabel } from './labels.js';
 
 const PAGE = 'M6 3h8l4 4v14H6zM14 3v4h4';
 const GLYPHS = {

@@ -1,6 +1,6 @@
 // The dialogs that add a connection, edit it, and change its password. Each stays open until its test has passed.
 
-import { say } from './act.js';
+import { say, showDialog } from './act.js';
 import { ask, get } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, findKind } from './catalog.js';
 import {
@@ -8,22 +8,10 @@ import {
   saveConnection, testConnection,
 } from './connection-form.js';
 import { h } from './dom.js';
-import { drawField, drawSubmitForm } from './form.js';
+import { drawField } from './form.js';
+import { drawSubmitForm } from './refusals.js';
 
-/** Show a dialog. `drawContent` gets the function that closes it. Resolves to the argument of that function. */
-function showDialog(title, drawContent) {
-  return new Promise((resolve) => {
-    const close = (result) => {
-      dialog.close();
-      dialog.remove();
-      resolve(result);
-    };
-    const dialog = h('dialog.connection-dialog', { 'aria-label': title }, h('h2', null, title), drawContent(close));
-    dialog.addEventListener('cancel', () => close());
-    document.body.append(dialog);
-    dialog.showModal();
-  });
-}
+const WIDE = 'connection-dialog';
 
 const drawClose = (close) => h('button', { type: 'button', onclick: () => close() }, 'Close');
 
@@ -33,7 +21,7 @@ function showForm(title, content, save, drawRefusal) {
     before: drawClose(close),
     submit: async () => close(await save()),
     drawRefusal,
-  }));
+  }), WIDE);
 }
 
 /** Ask for the kind of a new connection, and then for its settings. Resolves to the connection, if one was added. */
@@ -43,7 +31,7 @@ export async function openNewConnection(ownTenant) {
     h('div.gallery', null,
       Object.entries(CONNECTION_KINDS).map(([name, entry]) => drawGalleryCard(entry, () => close(name)))),
     h('div.actions', null, drawClose(close)),
-  ]);
+  ], WIDE);
   if (!kind) return undefined;
   const [plugins, connections] = await Promise.all([get('/v1/plugins'), get('/v1/connections', { tenant })]);
   const taken = connections.map(({ name }) => name);

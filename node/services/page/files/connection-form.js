@@ -4,7 +4,8 @@ import { say } from './act.js';
 import { Problem, ask, post, remove } from './api.js';
 import { CONNECTION_KINDS, findKind } from './catalog.js';
 import { h } from './dom.js';
-import { drawField, drawFields, drawProblem, drawSelect } from './form.js';
+import { drawField, drawFields, drawSelect } from './form.js';
+import { drawProblem } from './refusals.js';
 import { decodeText, revealSecrets, splitPassword } from './secrets.js';
 import { prose } from './show.js';
 

@@ -5,41 +5,16 @@
 //
 // Draw the fields once and keep the elements: they hold what was typed.
 
-import { Problem, askExactly, postText, taskPath } from './api.js';
+import { askExactly, postText, taskPath } from './api.js';
 import { h } from './dom.js';
+import { formatLabel } from './labels.js';
+import { findControl } from './refusals.js';
 import { TypedSecret, isCredentialName, splitPassword } from './secrets.js';
-import { capitalize, prose } from './show.js';
+import { prose } from './show.js';
 
 const SHORT_FORM = 6; // a form with at most this many options shows all of them at once
-const ACRONYMS = /\b(api|csv|gcs|http|id|json|s3|sas|sftp|sql|ssh|tls|ttl|url)(s?)\b/g;
-const LABELS = {
-  add_fields: 'Fields to add',
-  auth: 'Authentication',
-  config: 'Settings',
-  file_field: 'Column for the file name',
-  has_more: 'Path of the “more pages” flag',
-  infer: 'Infer types',
-  max_bytes: 'Maximum size in bytes',
-  min_age: 'Minimum age',
-  next: 'Path of the next page',
-  null: 'Texts that mean null',
-  on_delete: 'Deleted rows',
-  params: 'Query parameters',
-  quotechar: 'Quote character',
-  records: 'Rows',
-  replace_by: 'Replace by column',
-  streams: 'Tables',
-  tls: 'Encryption (TLS)',
-};
 
 let lastId = 0;
-
-/** Turn the name of an option into a label: `token_url` becomes "Token URL". */
-export function formatLabel(name) {
-  if (Object.hasOwn(LABELS, name)) return LABELS[name];
-  const words = name.replace(/([a-z])([A-Z])/g, '$1 $2').replace(/[_-]+/g, ' ').toLowerCase();
-  return capitalize(words.replace(ACRONYMS, (_, acronym, plural) => acronym.toUpperCase() + plural));
-}
 
 /** Convert a task, given as an object or as TOML, with the node's help. Resolves to `{toml, task}`. */
 export function formatTask(task) {
@@ -109,7 +84,6 @@ const listVariants = (schema) => [schema, ...(schema.anyOf ?? [])];
 const listTypes = (schema) => listVariants(schema).flatMap((variant) => variant.type ?? []);
 const takesSecret = (schema) => listVariants(schema).some((variant) => variant.properties?.secret);
 const takesOnlySecret = (schema) => takesSecret(schema) && !listTypes(schema).includes('string');
-const findControl = (form, pointer) => form.querySelector(`[data-pointer="${CSS.escape(pointer)}"]`);
 const isTable = (value) => value?.constructor === Object;
 
 /** A `title` in lower case names a type, such as "duration", and not the option. */
@@ -317,62 +291,4 @@ function drawPair({ schema, label, pointer }, pair, commit) {
     oninput,
   });
   return [key, value];
-}
-
-/** Mark the fields in `form` that a refusal of the API names, and unmark the others. */
-export function markProblems(form, problem) {
-  for (const control of form.querySelectorAll('[aria-invalid]')) control.removeAttribute('aria-invalid');
-  for (const { pointer } of problem?.errors ?? []) {
-    const control = pointer && findControl(form, pointer.replace('/sink/0', '/sink'));
-    if (!control) continue;
-    control.setAttribute('aria-invalid', 'true');
-    for (const details of form.querySelectorAll('details')) details.open ||= details.contains(control);
-  }
-}
-
-/** Draw a refusal of the API: each error with the label of its field and its remedy. */
-export function drawProblem({ message, errors = [] }, title) {
-  const describePlace = (pointer) => pointer.split('/').filter(Boolean).map(formatLabel).join(' › ');
-  const drawError = ({ pointer, message: text, remedy, allowed }) => h('li', null,
-    pointer && h('strong', null, `${describePlace(pointer)}: `),
-    prose(text),
-    remedy && ['. ', prose(capitalize(remedy))],
-    !remedy && allowed && ['. Allowed: ', [allowed].flat().map(formatValue).join(', ')]);
-  return h('div.notice.bad', { role: 'alert' },
-    title && h('p', null, h('strong', null, title)),
-    errors.length ? h('ul', null, errors.map(drawError)) : h('p', null, prose(capitalize(message))));
-}
-
-/**
- * Draw a form that waits for `submit`, and shows a refusal of the API above its buttons.
- * @param {*} content The fields.
- * @param {object} settings `label`: the text of the main button. `before`, `extra`: further buttons. `submit`: an async
- *   function. `drawRefusal`: takes the place of `drawProblem`.
- */
-export function drawSubmitForm(content, { label, before, extra, submit, drawRefusal = drawProblem }) {
-  const refusal = h('div.stack', { hidden: true });
-  const button = h('button.primary', null, label);
-  const onsubmit = async (event) => {
-    event.preventDefault();
-    if (button.ariaDisabled) return;
-    button.ariaDisabled = 'true'; // a disabled button would lose the focus
-    refusal.hidden = true;
-    markProblems(form, null);
-    try {
-      await submit();
-    } catch (error) {
-      if (!(error instanceof Problem)) throw error;
-      refusal.replaceChildren(h('div.stack', null, drawRefusal(error)));
-      refusal.hidden = false;
-      markProblems(form, error);
-      button.scrollIntoView({ block: 'nearest' });
-    } finally {
-      button.ariaDisabled = null;
-    }
-  };
-  const form = h('form', { onsubmit },
-    content,
-    refusal,
-    h('div.actions.form-buttons', null, before, extra, button));
-  return form;
 }

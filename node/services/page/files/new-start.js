@@ -5,9 +5,10 @@ import { Problem, get, post, taskPath } from './api.js';
 import { drawLogo } from './catalog.js';
 import { h } from './dom.js';
 import { hasTables, isEndless, listSelected, mirrorsDeletes, proposeName } from './draft.js';
-import { drawField, drawProblem, drawSelect } from './form.js';
+import { drawField, drawSelect } from './form.js';
 import { icon } from './icons.js';
 import { tryTask } from './preview.js';
+import { drawProblem } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, count, formatError, prose } from './show.js';
 

@@ -4,7 +4,8 @@ import { Problem } from './api.js';
 import { testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import { findDefaultSchema, listSelected } from './draft.js';
-import { drawProblem, drawSelect } from './form.js';
+import { drawSelect } from './form.js';
+import { drawProblem } from './refusals.js';
 import { bytes, capitalize, count, number } from './show.js';
 import { drawTablePicker, requireSelection } from './table-picker.js';
 

@@ -2,9 +2,10 @@
 
 import { Problem, post } from './api.js';
 import { h } from './dom.js';
-import { drawField, drawProblem, formatTask } from './form.js';
+import { drawField, formatTask } from './form.js';
 import { startTask } from './new-start.js';
 import { tryTask } from './preview.js';
+import { drawProblem } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, prose, table, when } from './show.js';
 

@@ -5,12 +5,13 @@ import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
 import { restoreDraft, saveDraft } from './draft-storage.js';
 import { buildTask, createDraft, hasStreams, hasTables, listSelected } from './draft.js';
-import { drawSubmitForm, formatTask } from './form.js';
+import { formatTask } from './form.js';
 import { drawConnectStep, drawSinkStep, drawSourceStep } from './new-endpoints.js';
 import { drawStartStep } from './new-start.js';
 import { drawTablesStep } from './new-tables.js';
 import { drawTextStep } from './new-text.js';
 import { Preview } from './preview.js';
+import { drawSubmitForm } from './refusals.js';
 import { card, emptyState, pageTitle, prose } from './show.js';
 
 const TOML_DELAY_MS = 120;

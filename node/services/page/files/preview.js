@@ -2,7 +2,8 @@
 
 import { Problem, hasRole, post } from './api.js';
 import { h } from './dom.js';
-import { drawFields, drawProblem, drawSelect } from './form.js';
+import { drawFields, drawSelect } from './form.js';
+import { drawProblem } from './refusals.js';
 import { TypedSecret, storeSecrets } from './secrets.js';
 import { badge, capitalize, count, prose } from './show.js';
 

@@ -4,7 +4,9 @@ import { button, openDialog, say, sayWarnings } from './act.js';
 import { renderAudit, renderBackup, renderTenants, renderTokens } from './admin.js';
 import { Problem, ask, get, post } from './api.js';
 import { h } from './dom.js';
-import { drawField, drawFields, drawProblem, formatLabel } from './form.js';
+import { drawField, drawFields } from './form.js';
+import { formatLabel } from './labels.js';
+import { drawProblem } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { card, count, emptyState, pageTitle, prose, table, tabs, when } from './show.js';
 

@@ -30,8 +30,7 @@ const renderField = (label, props) => h('label', null, label, h('input', props))
 const renderLabelField = (value) =>
   renderField('Labels, which select its tasks', { name: 'labels', value, placeholder: 'kind=shop, country=de' });
 
-const inviteSite = async (body) => {
-  const { site, command, urls, warnings, expires_at: expiry } = await post('/v1/sites', body);
+const showInvitation = async ({ site, command, urls, warnings, expires_at: expiry }) => {
   const onclick = ({ target }) => target.select();
   await openDialog(`Start the site ${site.name}`, [
     h('p', null, 'Run this at the site. The token works once, expires ', when(expiry), ', and is not shown again.'),
@@ -43,11 +42,16 @@ const inviteSite = async (body) => {
   location.hash = `#/sites/${site.name}`;
 };
 
+const inviteSite = async (body) => showInvitation(await post('/v1/sites', body));
+
 const addSite = async () => {
   const name = renderField('Name, which sinks get in the column _site', { name: 'name', required: true });
   const fields = [h('p.quiet', null, ABOUT), name, renderLabelField('')];
-  const form = await openDialog('Add a site', fields, { yes: 'Add it', no: 'Go back' });
-  if (form) await inviteSite({ name: form.get('name').trim(), labels: parseLabels(form.get('labels')) });
+  let invitation;
+  const submit = async (form) => {
+    invitation = await post('/v1/sites', { name: form.get('name').trim(), labels: parseLabels(form.get('labels')) });
+  };
+  if (await openDialog('Add a site', fields, { yes: 'Add it', no: 'Go back', submit })) await showInvitation(invitation);
 };
 
 /** Show the button that adds a site, to admins. */
@@ -55,11 +59,12 @@ export const renderAddButton = (kind) => button('Add a site', addSite, { kind, r
 
 const relabelSite = async (site) => {
   const field = renderLabelField(formatLabels(site.labels));
-  const form = await openDialog(`Labels of ${site.name}`, field, { yes: 'Save', no: 'Go back' });
-  if (!form) return;
-  const removed = Object.fromEntries(Object.keys(site.labels).map((key) => [key, null]));
-  const labels = { ...removed, ...parseLabels(form.get('labels')) };
-  await ask('PATCH', sitePath(site.name), JSON.stringify({ labels }));
+  const submit = (form) => {
+    const removed = Object.fromEntries(Object.keys(site.labels).map((key) => [key, null]));
+    const labels = { ...removed, ...parseLabels(form.get('labels')) };
+    return ask('PATCH', sitePath(site.name), JSON.stringify({ labels }));
+  };
+  await openDialog(`Labels of ${site.name}`, field, { yes: 'Save', no: 'Go back', submit });
 };
 
 const revokeSite = async ({ name, backlog_records: backlog }) => {

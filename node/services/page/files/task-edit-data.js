@@ -3,9 +3,9 @@
 import { Problem } from './api.js';
 import { listEntries } from './catalog.js';
 import { h } from './dom.js';
-import { drawProblem } from './form.js';
 import { drawColumnCursor } from './new-start.js';
 import { Preview, tryTask } from './preview.js';
+import { drawProblem } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, card, count, number } from './show.js';
 import { drawTablePicker, requireSelection } from './table-picker.js';

@@ -4,7 +4,9 @@ import { say } from './act.js';
 import { Problem, ask, get, post, taskPath } from './api.js';
 import { loadSystems } from './catalog.js';
 import { h } from './dom.js';
-import { drawFields, drawProblem, formatLabel, formatTask, markProblems, readDefinition } from './form.js';
+import { drawFields, formatTask, readDefinition } from './form.js';
+import { formatLabel } from './labels.js';
+import { drawProblem, markProblems, placeErrors } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { card, prose, table } from './show.js';
 import { nameTask } from './task-cells.js';
@@ -68,9 +70,8 @@ async function runStep(session, step) {
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
     resetReview(session);
-    session.review.prepend(drawProblem(error, 'The task was not changed.'));
-    markProblems(session.form, error);
-    session.review.scrollIntoView({ block: 'nearest' });
+    session.review.prepend(drawProblem(placeErrors(session.form, error), 'The task was not changed.'));
+    if (!session.form.querySelector('.field-error')) session.review.scrollIntoView({ block: 'nearest' });
   }
 }
 

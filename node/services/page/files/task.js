@@ -1,7 +1,7 @@
 // One task: its head, and the tabs below it.
 
-import { asked, button, cancelRun, confirmed, control, slowDown } from './act.js';
-import { get, hasRole, taskPath } from './api.js';
+import { asked, button, cancelRun, confirmed, control, reportControl, slowDown } from './act.js';
+import { get, hasRole, post, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
 import { readDefinition } from './form.js';
@@ -96,8 +96,8 @@ function renderAcceptButton({ id, run }) {
 function renderDueButton({ id, spec }) {
   const runPastDays = async () => {
     const label = 'A day such as 2027-01-02, or a period such as 2026-12-01..2026-12-31';
-    const given = await asked('Run past days', 'Run', [['due', label, '']]);
-    if (given?.due) await control('run', [id], given);
+    const submit = async ({ due = '' }) => reportControl('run', [await post(taskPath(id, 'run'), { due })]);
+    await asked('Run past days', 'Run', [['due', label, '']], submit);
   };
   const usesDue = /\{due[-+0-9a-z]*:(epoch|[^{}]*%)/.test(JSON.stringify({ ...spec, description: '' }));
   return usesDue && button('Run past days', runPastDays);
