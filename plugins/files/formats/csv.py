@@ -135,7 +135,8 @@ class CsvSource(FileSource[CsvOptions]):
         declared = self._list_declared_layouts(segments)
         texts = {name: columns[name] for name, kind in inferred.items() if kind == types.TEXT}
         if request and not request.replaces_rows:
-            versions = {name: found for name in texts if (found := find_endangered_version(name, texts[name]))}
+            examples = {name: find_endangered_version(name, values) for name, values in texts.items()}
+            versions = {name: example for name, example in examples.items() if example}
             plan.doubt = doubt_versions(versions, self._ask_for_uses(request, versions))
 
         grouped = [name for name, kind in inferred.items() if kind != types.TEXT and may_have_thousands(columns[name])]
