@@ -90,6 +90,7 @@ nav:
       - List items, then fetch their details: guides/items.md
       - Many customer databases: guides/many-databases.md
       - Many hosts: guides/many-hosts.md
+      - Sites behind firewalls: guides/remote-sites.md
       - Deploy a folder from git: guides/tasks-in-git.md
       - Airflow and dbt: guides/airflow-and-dbt.md
       - Load a warehouse: guides/warehouses.md
@@ -116,7 +117,7 @@ nav:
       - The mesh:
           - Running a mesh: operate/mesh.md
           - Node roles: operate/node-roles.md
-          - Deployment files: repository/examples/deploy/README.md
+          - Deploying nodes: operate/deploy.md
           - Limits: operate/sizing.md
           - Resources: operate/resources.md
           - Settings: operate/settings.md
@@ -125,12 +126,11 @@ nav:
       - Several locations:
           - Several regions: operate/regions.md
           - Sites behind firewalls: operate/sites.md
-          - Options of a site: operate/site-options.md
+          - Recovering a site: operate/site-recovery.md
           - Several meshes: operate/meshes.md
       - Monitoring:
           - Terminal: operate/monitoring.md
           - Web page: operate/web-page.md
-          - A task on the web page: operate/page-task.md
           - Alerts: operate/alerts.md
           - Troubleshooting: operate/troubleshooting.md
       - Protecting data:
@@ -138,22 +138,29 @@ nav:
           - Retention and erasure: operate/retention.md
   - Security:
       - Security: SECURITY.md
+      - Threat model: security/threat-model.md
       - Hardening: security/hardening.md
       - OpenID Connect: security/access.md
       - Encryption at rest: security/encryption.md
       - Database privileges: security/privileges.md
+      - Trust between sites and the main mesh: security/site-trust.md
   - Develop:
       - Control tasks with curl: develop/curl.md
       - Python client: develop/client.md
       - Writing a plugin: develop/writing-plugins.md
+      - Exactly-once sinks and capabilities: develop/writing-sinks.md
+      - Adding an SQL dialect: develop/sql-dialects.md
   - Plugins:
       - Overview: plugins/README.md
       - SQL databases: plugins/sql.md
+      - Write to SQL databases: plugins/sql-sink.md
       - Changes from PostgreSQL: plugins/postgresql-changes.md
       - Changes from MySQL: plugins/mysql-changes.md
       - Other SQL databases: plugins/sqlalchemy.md
       - DuckDB: plugins/duckdb.md
       - REST APIs: plugins/http.md
+      - Delivery and errors of APIs: plugins/http-delivery.md
+      - Write to webhooks: plugins/http-sink.md
       - All file formats: plugins/files.md
       - Azure, GCS and SFTP: plugins/places.md
       - CSV: plugins/csv.md
@@ -194,10 +201,16 @@ nav:
       - Change log: repository/CHANGELOG.md
   - Internals:
       - How the mesh works: internals/mesh.md
+      - One task, from POST to succeeded: internals/task-path.md
       - Architecture: internals/architecture.md
+      - The life of a row: internals/life-of-a-row.md
       - The state in a sink: internals/sink-state.md
+      - An example of that state: internals/sink-state-example.md
       - Heuristics: internals/heuristics.md
       - Developing: internals/developing.md
+      - Extending the node: internals/extending.md
+      - Testing: internals/testing.md
+      - Glossary of the code: internals/code-glossary.md
       - Contributing: repository/CONTRIBUTING.md
       - Releasing: internals/releasing.md
       - Measurements:
@@ -208,4 +221,3 @@ nav:
           - Membership: internals/membership.md
           - Regions: internals/regions.md
           - Soak test: internals/soak.md
-          - Mutation tests: internals/mutants.md

@@ -9,7 +9,7 @@ from tests.tools.reference import PAGES, ROOT
 
 DOCS = ROOT / "docs"
 FTP_EXAMPLE = ROOT / "examples" / "ftp"
-DEPLOY_README = ROOT / "examples" / "deploy" / "README.md"
+DEPLOY_PAGE = DOCS / "operate" / "deploy.md"
 ALL_PAGES = [ROOT / "README.md", *sorted(ROOT.glob("examples/**/*.md")), *PAGES]
 JOBS = [
     ("database-to-lake", "api-to-database", "files-to-database"),
@@ -18,7 +18,8 @@ JOBS = [
 ]
 """The guides that begin with setup.md, in groups that run side by side."""
 TUTORIALS = [
-    *([page] for page in ("README.md", "docs/start/tutorial.md", "examples/README.md", "docs/operate/sites.md")),
+    *([page] for page in ("README.md", "docs/start/tutorial.md", "examples/README.md")),
+    ["docs/guides/remote-sites.md"],
     ["docs/guides/filter-compute-mask.md"],
     ["docs/guides/python-source.md"],
     ["docs/guides/tasks-in-git.md"],

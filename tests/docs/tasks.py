@@ -23,6 +23,7 @@ def _wrap_http_options(part: str) -> str:
     return source + sink + part if "batch" in part else sink + source + part
 
 
+HTTP_PAGES = (DOCS / "plugins/http.md", DOCS / "plugins/http-sink.md")
 PAGES_WITH_OWN_TESTS = ("scrape-a-shop", "many-urls", "items")
 """tests/scenarios/test_scrape_shop.py, test_many_urls.py and test_items.py run their tasks."""
 TASKS = {
@@ -32,7 +33,7 @@ TASKS = {
     if "source" in tomllib.loads(text) and page.stem not in PAGES_WITH_OWN_TESTS
 } | {
     f"part-{number}": _wrap_http_options(part)
-    for number, part in enumerate(read_blocks(DOCS / "plugins/http.md", "toml part"))
+    for number, part in enumerate(part for page in HTTP_PAGES for part in read_blocks(page, "toml part"))
 }
 WITH_CONNECTORS = {name for name, text in TASKS.items() if re.search('plugin = "(singer|airbyte)"', text)}
 """`make connectors` installs their programs and runs them."""

@@ -20,7 +20,7 @@ from urllib.request import urlopen
 import pytest
 
 from tests.docs import shop
-from tests.docs.blocks import DEPLOY_README, DOCS, GUIDES, INSTALL_PAGES, read_blocks, read_commands
+from tests.docs.blocks import DEPLOY_PAGE, DOCS, GUIDES, INSTALL_PAGES, read_blocks, read_commands
 from tests.docs.terminal import COMMAND_TIMEOUT, Terminal
 from tests.node.commands.cli.conftest import PAUSES
 from tests.node.provider import serve_provider
@@ -33,7 +33,7 @@ T = TypeVar("T")
 REFERENCE = DOCS / "reference" / "commands.md"
 TESTED_ELSEWHERE = (
     REFERENCE,
-    DEPLOY_README,
+    DEPLOY_PAGE,
     *INSTALL_PAGES,
     DOCS / "standalone" / "copy.md",
     DOCS / "guides/daily-loads.md",

@@ -33,7 +33,7 @@ class Note(Struct):
 
 
 async def test_the_route_metric_check_and_permit_examples_work_in_a_node(tmp_path: Path) -> None:
-    route, metric, check = read_blocks(ROOT / "docs" / "internals" / "developing.md", "python")
+    route, metric, check = read_blocks(ROOT / "docs" / "internals" / "extending.md", "python")
     names: dict[str, Any] = {**vars(service), "Sequence": Sequence, "build_refusal": build_refusal, "count": 7}
     names |= {"get": get, "PageSize": PageSize, "Note": Note}
     exec(

@@ -1,4 +1,4 @@
-"""The example in docs/internals/sink-state.md shows the rows that a copy really leaves in the state tables."""
+"""The example in docs/internals/sink-state-example.md shows the rows that a copy really leaves in the state tables."""
 
 import json
 import re
@@ -11,7 +11,7 @@ import pytest
 from tests.docs.blocks import DOCS, read_blocks
 from tests.docs.terminal import Terminal
 
-PAGE = DOCS / "internals" / "sink-state.md"
+PAGE = DOCS / "internals" / "sink-state-example.md"
 OMITTED_COLUMNS = {"task", "target"}
 RUN_ID = re.compile(r"\d{8}T\d{6}Z-\d+-run-[0-9a-f]+")
 

@@ -8,7 +8,7 @@ import re
 import tomllib
 from collections import Counter
 
-from tests.docs.blocks import ALL_PAGES, DEPLOY_README, GUIDES, read_blocks, read_commands, read_examples
+from tests.docs.blocks import ALL_PAGES, DEPLOY_PAGE, GUIDES, read_blocks, read_commands, read_examples
 from tests.tools.reference import ROOT
 
 OUTPUT_LANGUAGES = {"text", "console", "json"}
@@ -25,11 +25,12 @@ BLOCKS = {
     ("application.md", "python"): 5,  # test_application.py
     ("cron-and-containers.md", "crontab"): 1,  # only calls the page's commands, which are run
     ("daily-loads.md", "toml daily"): 1,  # test_daily_loads.py
-    ("developing.md", "python"): 3,  # test_service.py
+    ("extending.md", "python"): 3,  # test_service.py
     ("doubts.md", "toml part"): 1,  # test_doubts.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
-    ("http.md", "toml part"): 8,  # test_tasks.py
+    ("http.md", "toml part"): 6,  # test_tasks.py
+    ("http-sink.md", "toml part"): 2,  # test_tasks.py
     ("many-urls.md", "python"): 7,  # test_many_urls.py
     ("many-urls.md", "sh batch"): 9,  # test_many_urls.py
     ("many-urls.md", "sh curl"): 7,  # test_many_urls.py
@@ -46,9 +47,11 @@ BLOCKS = {
     ("python.md", "python"): 1,  # test_tasks.py
     ("python-and-notebooks.md", "python"): 8,  # test_notebook.py
     ("python-source.md", "python"): 1,  # test_tutorials.py
+    ("rabbitmq.md", "sh untested"): 1,  # it changes a policy of the reader's own broker
+    ("releasing.md", "sh untested"): 2,  # they need root, and the tag of a release
     ("resources.md", "python"): 1,  # test_service.py
-    ("sink-state.md", "sh state"): 3,  # test_sink_state.py
-    ("sink-state.md", "sql"): 3,  # test_sink_state.py
+    ("sink-state-example.md", "sh state"): 3,  # test_sink_state.py
+    ("sink-state-example.md", "sql"): 3,  # test_sink_state.py
     ("stores.md", "sql"): 1,  # test_tasks.py
     ("tasks-in-git.md", "python"): 1,  # test_tutorials.py
     ("warehouses.md", "sql untested"): 3,  # the page says that nothing runs them
@@ -96,7 +99,7 @@ def test_the_groups_of_entry_points_are_those_of_the_example_packages() -> None:
 def test_each_way_to_deploy_is_tried() -> None:
     """By `make install-test` and `make deploy-test`."""
     tried = ("systemd", "Containers on one host", "Kubernetes")
-    assert read_commands(DEPLOY_README) == [line for section in tried for line in read_commands(DEPLOY_README, section)]
+    assert read_commands(DEPLOY_PAGE) == [line for section in tried for line in read_commands(DEPLOY_PAGE, section)]
 
 
 def test_each_file_is_run() -> None:

@@ -36,7 +36,7 @@ TIMED_OUT = 124
 @pytest.mark.slow
 @pytest.mark.parametrize("pages", TUTORIALS, ids=lambda pages: pages[-1])
 @pytest.mark.campaign(
-    "docs/operate/sites.md",
+    "*/remote-sites.md",
     "*/files-to-database.md",
     "*/many-*.md",
     "*/filter-compute-mask.md",

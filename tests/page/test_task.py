@@ -24,7 +24,7 @@ from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 
 pytestmark = [NEEDS_BROWSER, pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
 
-GUIDE = (Path(__file__).parents[2] / "docs/operate/page-task.md").read_text()
+GUIDE = (Path(__file__).parents[2] / "docs/operate/web-page.md").read_text()
 DAILY, DAILY_LATER = (f"{minute} {(time.gmtime().tm_hour + 12) % 24} * * *" for minute in (0, 30))
 """Schedules that are not due during the tests."""
 LONG_ID = 2**60 + 1

@@ -5,14 +5,12 @@ import itertools
 import re
 import sys
 from collections.abc import Iterable, Iterator, MutableMapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
-from tests.sim.mutants import CATALOGUE
+from tests.sim.mutants import CATALOGUE, KNOWN_SEEDS
 from tests.sim.patching import apply_patches
 from tests.sim.run import get_forkserver, simulate_world, tune_process
 
-PAGE = Path(__file__).parents[2] / "docs" / "internals" / "mutants.md"
 ROUNDS = (4, 20, 120, 620)
 """All mutants get the seeds up to each of these before any gets more."""
 MIN_DETECTED_SHARE = 28 / 30
@@ -61,21 +59,15 @@ def _hunt_chunk(work: tuple[str, range]) -> Detection | None:
     return hunt_mutant(*work)
 
 
-def read_documented_seeds() -> dict[str, int]:
-    """Mutant -> the seed that has found it before."""
-    rows = re.findall(r"^\| (\S+) \| \S+ \| (\d+) \|", PAGE.read_text(encoding="utf-8"), re.MULTILINE)
-    return {name: int(seed) for name, seed in rows}
-
-
 def _plan_rounds(names: Sequence[str], cap: int) -> Iterator[list[tuple[str, range]]]:
-    """The documented seeds come first. A change of the code may spoil them, so all seeds up to `cap` follow."""
-    yield [(name, range(seed, seed + 1)) for name, seed in read_documented_seeds().items() if name in names]
+    """The known seeds come first. A change of the code may spoil them, so all seeds up to `cap` follow."""
+    yield [(name, range(seed, seed + 1)) for name, seed in KNOWN_SEEDS.items() if name in names]
     for done, last in itertools.pairwise((0, *(end for end in ROUNDS if end < cap), cap)):
         yield [(name, range(s, min(s + 4, last + 1))) for s in range(done + 1, last + 1, 4) for name in names]
 
 
 def hunt_all(names: Sequence[str], *, cap: int, processes: int) -> dict[str, Detection]:
-    """Mutants by name with the find of the documented seed, or else of the smallest seed."""
+    """Mutants by name with the find of the known seed, or else of the smallest seed."""
     finds: dict[str, Detection] = {}
     context = get_forkserver()
     with (

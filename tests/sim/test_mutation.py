@@ -4,8 +4,8 @@ import inspect
 
 import pytest
 
-from tests.sim.mutants import CATALOGUE
-from tests.sim.mutation import hunt_mutant, parse_checker_name, read_documented_seeds
+from tests.sim.mutants import CATALOGUE, KNOWN_SEEDS
+from tests.sim.mutation import hunt_mutant, parse_checker_name
 from tests.sim.patching import apply_patches
 
 SAMPLE = {
@@ -47,8 +47,8 @@ def test_a_mutant_accepts_the_arguments_of_what_it_replaces(name: str) -> None:
                 assert len(given) == len(wanted), f"{place} is given {', '.join(map(str, wanted))}"
 
 
-def test_each_mutant_has_a_documented_seed() -> None:
-    assert read_documented_seeds().keys() == CATALOGUE.keys()
+def test_each_mutant_has_a_known_seed() -> None:
+    assert KNOWN_SEEDS.keys() == CATALOGUE.keys()
 
 
 def test_a_failure_is_named_after_its_checker() -> None:

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient
-from tests.docs.blocks import DEPLOY_README, read_commands
+from tests.docs.blocks import DEPLOY_PAGE, read_commands
 from tests.scenarios.mesh import wait_until
 from tests.support.deploy_examples import DEPLOY
 
@@ -91,7 +91,7 @@ async def kubernetes(tmp_path: Path) -> AsyncIterator[Callable[[str], Awaitable[
 async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
     kubernetes: Callable[[str], Awaitable[str]],
 ) -> None:
-    build, push, key, apply, wait, ask = read_commands(DEPLOY_README, "Kubernetes")
+    build, push, key, apply, wait, ask = read_commands(DEPLOY_PAGE, "Kubernetes")
     run_shell(f"sed -i 's|newTag: latest|newName: {IMAGE}|' examples/deploy/kubernetes/kustomization.yaml")
     collect = "kubectl exec -i collect-node-0 -- collect"
 
@@ -119,7 +119,7 @@ async def test_kubernetes_starts_replaces_adds_and_removes_nodes(
 
 @pytest.fixture
 def containers() -> Iterator[None]:
-    *start, ask = map(_localize_command, read_commands(DEPLOY_README, "Containers on one host"))
+    *start, ask = map(_localize_command, read_commands(DEPLOY_PAGE, "Containers on one host"))
     try:
         run_shell(" && ".join(start))
         run_shell(f"timeout 180 sh -c 'until {ask} | grep alive; do sleep 2; done'")

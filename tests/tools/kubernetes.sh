@@ -5,7 +5,7 @@ set -eu
 [ $$ = 1 ] || { echo "start it with: unshare --net --pid --kill-child --mount-proc" >&2; exit 2; }
 for program in containerd runc docker-registry /usr/lib/cni/bridge ip openssl etcd coredns \
     kubectl kubelet kube-apiserver kube-controller-manager kube-scheduler; do
-    command -v $program >/dev/null || { echo "$program is missing; see examples/deploy/README.md" >&2; exit 2; }
+    command -v $program >/dev/null || { echo "$program is missing; see docs/operate/deploy.md" >&2; exit 2; }
 done
 HOST=10.244.0.1
 export KUBECONFIG="$PWD/kubeconfig"

@@ -95,7 +95,7 @@ HOMES = (
     Home("source files", "source", "all file sources", "plugins/files.md#reading-files"),
     Home("sink files", "sink", "all file sinks", "plugins/files.md#writing-files"),
     Home("source sql", "source", "the source `sql`", "plugins/sql.md#source", ("source mongodb",)),
-    Home("sink sql", "sink", "the sink `sql`", "plugins/sql.md#sink", ("sink mongodb",)),
+    Home("sink sql", "sink", "the sink `sql`", "plugins/sql-sink.md#options", ("sink mongodb",)),
     Home("source postgresql-changes", "source", "`postgresql-changes`", "plugins/postgresql-changes.md#options"),
     Home("source http", "source", "the source `http`", "plugins/http.md#source"),
     Home("source http", "source.auth", "`auth`", "plugins/http.md#sourceauth"),

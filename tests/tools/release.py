@@ -27,7 +27,7 @@ from aiohttp import web
 
 from collect_node.grouping import chunk_by_count
 from node.features.backup.objects import generate_keys
-from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
+from tests.docs.blocks import DEPLOY_PAGE, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.http_server import serve_api
 from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog, wait_for_limits
@@ -753,7 +753,7 @@ def test_install_by_the_two_commands_of_the_readme(tmp_path: Path) -> None:
 
 def test_install_under_systemd(debian: Path) -> None:
     """The tree boots in a network of its own. The unit joins a mesh, restarts, and runs a task."""
-    install, *start = read_blocks(DEPLOY_README, "sh", "systemd")
+    install, *start = read_blocks(DEPLOY_PAGE, "sh", "systemd")
     run_in_terminal(debian, "root", "cd /etc/skel/work", install)
     steps = ["exec > /said 2>&1; cd /mnt", FIRST_HOST, *start, UNDER_SYSTEMD]
     (debian / "steps").write_text("".join(steps).replace("cm1-…", "$TOKEN"))
