@@ -96,13 +96,22 @@ nav:
       - Load a warehouse: guides/warehouses.md
       - Examples: repository/examples/README.md
   - Tasks:
+      - Reading: tasks/reading.md
+      - Writing: tasks/writing.md
+      - Reloading and starting over: tasks/reloading.md
+      - Control and priorities: tasks/control.md
+      - Failures and retries: tasks/failures.md
+      - Batches and bulk submits: tasks/batches.md
+      - Targets: tasks/targets.md
       - Connections: tasks/connections.md
       - Cloud roles and secrets from commands: tasks/cloud-roles.md
       - Several tables in one task: tasks/tables.md
+      - Several sinks: tasks/sinks.md
       - Change data capture: tasks/changes.md
-      - Cursors and state: tasks/reloading.md
       - Doubts and gaps: tasks/doubts.md
+      - Sink consistency checks: tasks/sink-checks.md
       - Scheduling: tasks/scheduling.md
+      - Due times: tasks/due-times.md
       - Dependencies and steps: tasks/orchestration.md
       - Read here, write there: tasks/placement.md
       - Rate and concurrency limits: tasks/rates.md
@@ -110,6 +119,8 @@ nav:
       - Predictions and anomalies: tasks/predictions.md
   - Standalone:
       - Copy with one command: standalone/copy.md
+      - Following changes: standalone/follow.md
+      - Interrupted and repeated copies: standalone/resuming.md
       - Compare a copy with its source: standalone/diff.md
       - Migrate a database: standalone/migrate.md
       - Structure in a migration: standalone/migration-structure.md
@@ -204,6 +215,7 @@ nav:
       - One task, from POST to succeeded: internals/task-path.md
       - Architecture: internals/architecture.md
       - The life of a row: internals/life-of-a-row.md
+      - Bundles of small tasks: internals/bundles.md
       - The state in a sink: internals/sink-state.md
       - An example of that state: internals/sink-state-example.md
       - Heuristics: internals/heuristics.md
