@@ -70,8 +70,10 @@ nav:
       - Installation: start/install.md
       - Tutorial: start/tutorial.md
       - Concepts: start/concepts.md
+      - Glossary: start/glossary.md
       - What it cannot do: start/alternatives.md
   - Guides:
+      - All guides: guides/README.md
       - Sample databases: guides/setup.md
       - Database to lake: guides/database-to-lake.md
       - Keep a copy up to date: guides/keep-up-to-date.md
@@ -127,10 +129,9 @@ nav:
   - Operate:
       - The mesh:
           - Running a mesh: operate/mesh.md
-          - Node roles: operate/node-roles.md
           - Deploying nodes: operate/deploy.md
-          - Limits: operate/sizing.md
-          - Resources: operate/resources.md
+          - Upgrading: operate/upgrade.md
+          - Sizing and tuning: operate/sizing.md
           - Settings: operate/settings.md
           - Tenants: operate/tenants.md
           - External stores: operate/stores.md
@@ -140,7 +141,7 @@ nav:
           - Recovering a site: operate/site-recovery.md
           - Several meshes: operate/meshes.md
       - Monitoring:
-          - Terminal: operate/monitoring.md
+          - Terminal, health and metrics: operate/monitoring.md
           - Web page: operate/web-page.md
           - Alerts: operate/alerts.md
           - Troubleshooting: operate/troubleshooting.md
@@ -151,13 +152,16 @@ nav:
       - Security: SECURITY.md
       - Threat model: security/threat-model.md
       - Hardening: security/hardening.md
-      - OpenID Connect: security/access.md
+      - Access, roles and the audit log: security/access.md
+      - Secrets: security/secrets.md
       - Encryption at rest: security/encryption.md
       - Database privileges: security/privileges.md
       - Trust between sites and the main mesh: security/site-trust.md
   - Develop:
       - Control tasks with curl: develop/curl.md
       - Python client: develop/client.md
+      - Locks: develop/locks.md
+      - Permits: develop/permits.md
       - Writing a plugin: develop/writing-plugins.md
       - Exactly-once sinks and capabilities: develop/writing-sinks.md
       - Adding an SQL dialect: develop/sql-dialects.md
@@ -205,6 +209,7 @@ nav:
       - Commands: reference/commands.md
       - Types: reference/types.md
       - Guarantees: reference/guarantees.md
+      - Size limits: reference/limits.md
       - Plugin API: reference/api/plugins.md
       - Client API: reference/api/client.md
       - Results of the client: reference/api/results.md

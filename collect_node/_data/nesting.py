@@ -2,7 +2,7 @@
 
 Do not leave such a limit to RecursionError. The decoders that are written in C raise it at about 1,000 levels on Python
 3.11, but only at 25,000 on 3.14. Nodes would then disagree about what is valid, and our own recursive functions would
-get values that are too deep for them. docs/operate/sizing.md lists the limits for users.
+get values that are too deep for them. docs/reference/limits.md lists the limits for users.
 
 A list or an object without another one inside has one level.
 """

@@ -1,4 +1,4 @@
-# Scrapes the nodes of one mesh. docs/operate/mesh.md says how to create the token.
+# Scrapes the nodes of one mesh. docs/operate/monitoring.md says how to create the token.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -28,7 +28,7 @@ from plugins.catalog.registry import PluginInfo
 from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.shared.options.reference import describe_tables
-from tests.docs.blocks import ALL_PAGES, DOCS, FTP_EXAMPLE, read_blocks, read_examples
+from tests.docs.blocks import ALL_PAGES, BLOCK, DOCS, FTP_EXAMPLE, read_blocks, read_examples
 from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page, render_full_help
 
 TOML = {
@@ -49,6 +49,14 @@ CONNECTIONS = (
 MODES = {"incremental": {"field": "at"}, "range": {"field": "at", "from": "2013-01-01", "to": "2014-01-01"}}
 FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"}}
 """Some examples of single keys need these beside them."""
+
+MAX_PROSE_WORDS = 2000
+FIGURE_PAGES = [
+    DOCS / "internals" / f"{name}.md"
+    for name in ("performance", "scalability", "scheduling-figures", "failover", "membership", "regions", "soak")
+]
+"""The pages of measurements. They may be longer, and may name the version that was measured."""
+PROSE_PAGES = [page for page in PAGES if page not in FIGURE_PAGES]
 
 GUIDE_TESTS = """
 from collect_node.plugin import CollectRequest
@@ -251,6 +259,42 @@ def _iter_option_examples(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str
                     filter(None, [*path.replace("response_actions", "response_actions.0").split("."), option.key])
                 )
                 yield f"/{pointer}", tomllib.loads(f"{head}\n{option.example.strip('`')}")
+
+
+def count_prose_words(text: str) -> int:
+    """Leaves out generated parts, blocks of code, and marks such as the bars of tables."""
+    prose = BLOCK.sub("", PART.sub("", text))
+    return sum(bool(re.search(r"\w", word)) for word in prose.replace("|", " ").split())
+
+
+def test_only_prose_counts_as_words() -> None:
+    text = "# One\n\n| two | three |\n|---|---|\n\n    a command\n\n```sh\nanother\n```\n"
+    assert count_prose_words(f"{text}<!-- generated: task -->\nkeys\n<!-- end -->\n- four\n") == 4
+
+
+@pytest.mark.parametrize("page", PROSE_PAGES, ids=lambda page: str(page.relative_to(DOCS)))
+def test_a_page_is_short(page: Path) -> None:
+    words = count_prose_words(page.read_text(encoding="utf-8"))
+    assert words <= MAX_PROSE_WORDS, "split the page by topic; do not compress its sentences"
+
+
+def test_only_the_upgrade_page_names_past_versions() -> None:
+    """The change log lists the versions, and is no page of docs/."""
+    released = set(
+        re.findall(r"^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
+    )
+    current = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
+    past = released - {current}
+    assert past
+
+    named = [
+        (str(page.relative_to(DOCS)), version)
+        for page in PROSE_PAGES
+        if page != DOCS / "operate" / "upgrade.md"
+        for version in re.findall(r"\d+(?:\.\d+)+", page.read_text(encoding="utf-8"))
+        if version in past
+    ]
+    assert named == []
 
 
 def test_the_readme_is_short() -> None:

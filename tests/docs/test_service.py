@@ -56,7 +56,7 @@ async def test_the_route_metric_check_and_permit_examples_work_in_a_node(tmp_pat
 
 
 async def _count_used_permits(node: RunningNode) -> list[int]:
-    """While the example of docs/operate/resources.md asks its target."""
+    """While the example of docs/develop/permits.md asks its target."""
     resources = TenantResources(node.app.driver.rpc.call_local, "default")
     used: list[int] = []
 
@@ -64,7 +64,7 @@ async def _count_used_permits(node: RunningNode) -> list[int]:
         used.extend(use["used"] for use in await resources.status() if use["name"] == "geocoder")
         return SimpleNamespace(status=200)
 
-    (code,) = read_blocks(ROOT / "docs" / "operate" / "resources.md", "python")
+    (code,) = read_blocks(ROOT / "docs" / "develop" / "permits.md", "python")
     names: dict[str, Any] = {"look_up": look_up, "address": "Rome"}
     exec(f"async def plugin(context):\n{textwrap.indent(code, '    ')}", names)
     await names["plugin"](SimpleNamespace(resources=resources, clock=time.time))

@@ -49,7 +49,7 @@ BLOCKS = {
     ("python-source.md", "python"): 1,  # test_tutorials.py
     ("rabbitmq.md", "sh untested"): 1,  # it changes a policy of the reader's own broker
     ("releasing.md", "sh untested"): 2,  # they need root, and the tag of a release
-    ("resources.md", "python"): 1,  # test_service.py
+    ("permits.md", "python"): 1,  # test_service.py
     ("sink-state-example.md", "sh state"): 3,  # test_sink_state.py
     ("sink-state-example.md", "sql"): 3,  # test_sink_state.py
     ("stores.md", "sql"): 1,  # test_tasks.py
