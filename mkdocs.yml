@@ -115,6 +115,7 @@ nav:
       - Scheduling: tasks/scheduling.md
       - Due times: tasks/due-times.md
       - Dependencies and steps: tasks/orchestration.md
+      - Projects: tasks/projects.md
       - Read here, write there: tasks/placement.md
       - Rate and concurrency limits: tasks/rates.md
       - Cache: tasks/cache.md
@@ -208,6 +209,7 @@ nav:
       - Task file: reference/task-file.md
       - Commands: reference/commands.md
       - Types: reference/types.md
+      - Types of Python values: reference/python-types.md
       - Guarantees: reference/guarantees.md
       - Size limits: reference/limits.md
       - Plugin API: reference/api/plugins.md
