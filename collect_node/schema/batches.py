@@ -125,6 +125,13 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     records_per_s: float | None = None
     hosts: list[str] = []
 
+    @property
+    def outcome(self) -> str:
+        """The state as it is shown to people: `"cancelled"` for a batch that has finished because it was cancelled."""
+        cancelled = self.tasks.get("cancelled", 0)
+        is_cancelled = cancelled > 0 and (self.cancelled_at is not None or cancelled == self.total)
+        return "cancelled" if self.state == "finished" and is_cancelled else self.state
+
 
 class BatchList(msgspec.Struct, kw_only=True):
     """Batches, the unfinished ones first, and then the newest. `complete`: as in each batch."""

@@ -186,6 +186,8 @@ class TaskSearch(Call[R], kw_only=True):
     """Whether the tasks must be in a batch, or in none."""
     description: str | None = None
     """A text that the description must contain."""
+    searches_label: bool = False
+    """That text may instead be in the label of the task, which has its URL."""
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

@@ -168,7 +168,7 @@ async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: B
     await tab.page.get_by_role("button", name="CSV").click()
     await tab.fill("/sink/path", "../by-form")
     await tab.click("Test and continue")
-    await tab.wait_for_text("Sink › Path")  # noqa: RUF001 -- as the page writes it
+    assert "Lies outside its root" in await tab.page.inner_text("[aria-invalid] + .field-error")
     assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/sink/path"
     tab.complaints.clear()  # the browser notes the refusal
     await tab.fill("/sink/path", "out/by-form")

@@ -169,7 +169,7 @@ def draw_batch(scene: Scene, area: Area) -> Lines:
     rate = f"{format_number(batch.rate)} tasks/s" if batch.rate else ""
     progress = draw_batch_progress(batch)
     details: Details = {
-        "status": join_texts([render_state(batch.state), ended, rate, format_count(batch.records, "row")], "   "),
+        "status": join_texts([render_state(batch.outcome), ended, rate, format_count(batch.records, "row")], "   "),
         "progress": "" if isinstance(progress, Text) else progress(PROGRESS_WIDTH),
         "tasks": task_batches.format_batch_states(batch),
         "limits": _describe_batch_limits(scene, batch),

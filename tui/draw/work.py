@@ -261,7 +261,7 @@ def _build_batch_row(scene: Scene, batch: BatchStatus) -> Row:
     return Row(
         [
             Text.assemble(render_plain(task_batches.name_batch(batch, scene.snapshot), "strong"), (" batch", "quiet")),
-            render_state(batch.state, has_symbol=True),
+            render_state(batch.outcome, has_symbol=True),
             render_plain(task_batches.format_task_count(batch), "quiet"),
             draw_batch_progress(batch),
             render_rate(batch.rate),

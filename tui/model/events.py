@@ -243,6 +243,7 @@ def compare_batches(before: Sequence[BatchStatus], after: Sequence[BatchStatus],
             entries.append(Entry(at, "quiet", f"The batch {batch.name} began."))
         elif batch.state == "finished" and (is_new or earlier not in (None, "finished")):
             outcomes = ", ".join(f"{count:,} {state}" for state, count in batch.tasks.items() if count)
-            tone: Tone = "warn" if batch.tasks.get("failed") else "good"
-            entries.append(Entry(at, tone, f"The batch {batch.name} finished: {outcomes}."))
+            tone: Tone = "warn" if batch.tasks.get("failed") or batch.tasks.get("cancelled") else "good"
+            ending = "was cancelled" if batch.outcome == "cancelled" else "finished"
+            entries.append(Entry(at, tone, f"The batch {batch.name} {ending}: {outcomes}."))
     return entries

@@ -48,8 +48,8 @@ def count_ended_tasks(batch: BatchStatus) -> int:
 
 
 def measure_progress(batch: BatchStatus) -> float:
-    """Return the share of the tasks that have ended. It never rounds to 100% before the batch has finished."""
-    progress = count_ended_tasks(batch) / max(1, batch.total)
+    """Return the share of the tasks that have run. It never rounds to 100% before the batch has finished."""
+    progress = (count_ended_tasks(batch) - batch.tasks.get("cancelled", 0)) / max(1, batch.total)
     return progress if batch.state == "finished" else min(progress, 0.99)
 
 

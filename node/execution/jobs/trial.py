@@ -75,6 +75,7 @@ class Sample(msgspec.Struct, kw_only=True):
         target: The target that the records come from.
         targets: The number of targets in the task's list.
         notes: The options that a run would choose, and a proposed key.
+        key: The fields of that key. It is unique in the sample, which does not prove that it is one.
 
     """
 
@@ -94,6 +95,7 @@ class Sample(msgspec.Struct, kw_only=True):
     target: str = ""
     targets: int = 0
     notes: list[str] = []
+    key: list[str] = []
 
 
 ChooseTarget = Callable[[Sample, JobPlugins, str], Awaitable[JobPlugins]]
@@ -163,6 +165,7 @@ async def _sample_streams(
                 await _fill_sample(result, source, narrowed, plans, max_records)
             finally:  # also when the time is up
                 result.selectors += source.list_selector_matches()
+                result.key = propose_key(narrowed.info, result.records) if isinstance(source, ChoosesOptions) else []
                 result.notes = _list_notes(result, source, narrowed)
         else:
             result.note = QUEUE_NOTE
@@ -175,8 +178,7 @@ def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str
         return list_notes({CHOICES: plugins.notices.pending.fields.get(plugins.info.stream_name + CHOICES, [])})
     choices = plugins.notices.mask_text(source.describe_choices())
     times = [name for name, kind in result.fields.items() if kind in INSTANT_KINDS]
-    key = propose_key(plugins.info, result.records)
-    return list_notes({CHOICES: [choices] if choices else [], TIMES: times, PROPOSED_KEY: key})
+    return list_notes({CHOICES: [choices] if choices else [], TIMES: times, PROPOSED_KEY: result.key})
 
 
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:

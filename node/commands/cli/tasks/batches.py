@@ -145,7 +145,7 @@ def _build_row(status: BatchStatus) -> dict[str, Any]:
     return {
         "name": status.name,
         "tenant": status.tenant,
-        "state": status.state,
+        "state": status.outcome,
         "tasks": status.total,
         "ended": _count_ended(status),
         "failed": status.tasks.get("failed", 0),
@@ -160,7 +160,7 @@ def _describe_batch(status: BatchStatus) -> str:
     details = {
         "batch": status.name,
         "tenant": status.tenant,
-        "state": status.state,
+        "state": status.outcome,
         "tasks": f"{status.total:,}: {_format_states(status)}" if status.total else "0",
         "rows": f"{status.records:,}",
         "rate": status.rate and f"{status.rate:,g} tasks/s",

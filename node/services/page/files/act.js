@@ -2,7 +2,7 @@
 
 import { Problem, amend, hasRole, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { drawProblem, drawSubmitForm } from './refusals.js';
+import { describeProblem, drawProblem, drawSubmitForm } from './refusals.js';
 import { capitalize, count, prose } from './show.js';
 
 const MESSAGE_MS = { plain: 8000, bad: 20000, undo: 60000 };
@@ -44,7 +44,7 @@ export const attempt = async (work) => {
     await work();
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
-    say(error.message, { bad: true });
+    say(describeProblem(error), { bad: true });
   }
   notifyChange();
 };
@@ -138,35 +138,43 @@ const confirmCancel = (ids) => {
   return confirmed(`Cancel ${subject}? ${effect}`, `Cancel ${subject}`, `Keep ${subject}`);
 };
 
-const postToEach = async (action, ids, body) => {
-  const waiting = [...ids];
+/** Send a request for each item, a few at a time. Resolves to the `answers` and the `failures`. */
+export const sendEach = async (items, send) => {
+  const waiting = [...items];
   const failures = [];
   const answers = [];
-  const postWaiting = async () => {
+  const sendWaiting = async () => {
     while (waiting.length) {
       try {
-        answers.push(await post(taskPath(waiting.pop(), action), body));
+        answers.push(await send(waiting.pop()));
       } catch (error) {
         failures.push(error);
       }
     }
   };
-  await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, postWaiting));
+  await Promise.all(Array.from({ length: PARALLEL_REQUESTS }, sendWaiting));
   return { failures, answers };
 };
 
 /** Report an action that the node has accepted. `answers`: one for each task. `undo`: see `say`. */
 export const reportControl = (action, answers, undo) => {
   const warnings = answers.flatMap((answer) => answer.warnings);
-  if (answers.length) say(`${count(answers.length, 'task')} ${PAST_TENSE[action]}.`, { undo });
+  const waiting = ['run', 'retry'].includes(action) ? answers.filter(({ state }) => state === 'paused').length : 0;
+  if (answers.length > waiting) say(`${count(answers.length - waiting, 'task')} ${PAST_TENSE[action]}.`, { undo });
+  if (waiting) say(`${count(waiting, 'task is', 'tasks are')} paused, so the run waits until you resume.`);
   if (warnings.length) say(warnings.join(' '), { bad: true });
 };
 
-/** Run, pause, resume, retry or cancel each of these tasks, and report the result. */
-export const control = async (action, ids, body = {}) => {
+/**
+ * Run, pause, resume, retry or cancel each of these tasks, and report the result.
+ * `unchanged`: the ids of those that are in the wanted state already. An undo leaves them alone.
+ */
+export const control = async (action, ids, body = {}, unchanged = []) => {
   if (action === 'cancel' && !(await confirmCancel(ids))) return;
-  const { failures, answers } = await postToEach(action, ids, body);
-  const undo = OPPOSITE[action] && { label: `Undo: ${OPPOSITE[action]}`, work: () => control(OPPOSITE[action], ids) };
+  const { failures, answers } = await sendEach(ids, (id) => post(taskPath(id, action), body));
+  const changed = answers.map(({ id }) => id).filter((id) => !unchanged.includes(id));
+  const opposite = changed.length > 0 && OPPOSITE[action];
+  const undo = opposite && { label: `Undo: ${opposite}`, work: () => control(opposite, changed) };
   reportControl(action, answers, undo);
   for (const [mayHaveChanged, group] of Map.groupBy(failures, (failure) => failure.mayHaveChanged)) {
     const outcome = mayHaveChanged ? 'may not have been' : 'could not be';
@@ -174,9 +182,10 @@ export const control = async (action, ids, body = {}) => {
   }
 };
 
-/** Apply an action to all tasks that match a filter of `/v1/tasks`, and report the result. `undo`: see `say`. */
-export const controlMatching = async (action, filter, undo) => {
+/** Apply an action to all tasks that match a filter of `/v1/tasks`, and report it. `prepareUndo`: resolves to an undo. */
+export const controlMatching = async (action, filter, prepareUndo) => {
   const { told, warnings = [] } = await post(`/v1/tasks:${action}?${new URLSearchParams(filter)}`);
+  const undo = await prepareUndo?.().catch(() => null); // the action has succeeded all the same
   say([`${count(told, 'task')} ${PAST_TENSE[action]}.`, ...warnings].join(' '), { bad: warnings.length > 0, undo });
 };
 

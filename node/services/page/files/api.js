@@ -8,9 +8,12 @@ const answeringNodes = new Set();
 /** Whether a load balancer spreads the requests of this page over several nodes. */
 export const isBalanced = () => answeringNodes.size > 1;
 
+/** A second remedy that only the command line has. */
+const COMMAND_OPTION = /,? or (use|add|pass|repeat it with) --[a-z][^;.]*/g;
+
 export class Problem extends Error {
   constructor(told) {
-    super(told.detail);
+    super(told.detail?.replace(COMMAND_OPTION, ''));
     this.status = told.status;
     this.type = told.type ?? '';
     this.errors = told.errors ?? [];

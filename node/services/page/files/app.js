@@ -2,8 +2,9 @@
 
 import { attempt, onChange } from './act.js';
 import { Problem, get, setRole } from './api.js';
-import { h, patch } from './dom.js';
+import { h, patch, waitForClick } from './dom.js';
 import { pressed } from './keys.js';
+import { holdBack } from './leaving.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
 import { chooseNodeState } from './regions.js';
@@ -126,6 +127,7 @@ const refresh = async () => {
   const reportSilence = () => thisRefresh === latestRefresh && showOutage('This node has not answered yet.');
   const patience = setTimeout(reportSilence, PATIENCE_MS);
   const content = await renderView(address).finally(() => clearTimeout(patience));
+  await waitForClick();
   if (thisRefresh !== latestRefresh) return;
   if (content instanceof Problem) showOutage(content.message);
   else showView(address, content);
@@ -149,6 +151,7 @@ const start = async () => {
 };
 
 const followAddress = async ({ oldURL, newURL }) => {
+  if (holdBack({ oldURL, newURL })) return;
   if (location.hash.startsWith('#code=')) {
     await start();
     return;

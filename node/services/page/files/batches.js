@@ -2,6 +2,7 @@
 
 import { button, confirmed, controlMatching } from './act.js';
 import { get } from './api.js';
+import { slowDownBatch } from './batch-rate.js';
 import { h } from './dom.js';
 import {
   amount, bar, capitalize, card, count, duration, emptyState, formatError, number, pageTitle, properties, prose, state,
@@ -10,12 +11,12 @@ import {
 import { findRemark, formatBatchAddress, nameTask, renderStatus } from './task-cells.js';
 import { changeQuery, renderChip, renderPaging } from './tasks.js';
 
-const ENDED_STATES = ['succeeded', 'partial', 'failed', 'cancelled'];
+const RUN_STATES = ['succeeded', 'partial', 'failed'];
 const OVERVIEW_BATCHES = 5;
 const PAGE_SIZE = 50;
 
 const countInStates = (batch, states) => states.reduce((sum, word) => sum + (batch.tasks[word] ?? 0), 0);
-const countEnded = (batch) => countInStates(batch, ENDED_STATES);
+const countEnded = (batch) => countInStates(batch, RUN_STATES); // a cancelled task has not done its work
 const isActive = (batch) => ['pending', 'running'].includes(batch.state);
 const countIncomplete = (batch) => countInStates(batch, ['failed', 'partial']);
 
@@ -44,7 +45,9 @@ const renderEnd = ({ finished_at: finishedAt, eta_s: eta }) => {
 
 const renderState = (batch) => {
   if (batch.state !== 'finished') return state(batch.state);
-  return state(countIncomplete(batch) || listWarnings(batch).length ? 'warning' : 'good', 'finished');
+  const { cancelled = 0 } = batch.tasks;
+  if (cancelled && (batch.cancelled_at || cancelled === batch.total)) return state('cancelled');
+  return state(cancelled || countIncomplete(batch) || listWarnings(batch).length ? 'warning' : 'good', 'finished');
 };
 
 /** The bar is full only if the batch is finished: incomplete counts may lack its open tasks. */
@@ -204,11 +207,13 @@ const renderBatch = async (name, mesh, query) => {
     pageTitle(name, h('a', { href: '#/batches' }, 'All batches'),
       renderPauseButtons(batch),
       failed > 0 && renderAction(`Retry ${number(failed)} failed`, 'retry', batch),
+      batch.state !== 'finished' && button('Slow down', () => slowDownBatch(batch, mesh), { role: 'operator' }),
       batch.state !== 'finished' && renderAction('Cancel', 'cancel', batch)),
     renderIncomplete(batch),
     card(null, renderProgress(batch), properties([
       ['State', renderState(batch)],
       ['Tasks ended', formatEnded(batch)],
+      ['Cancelled', batch.tasks.cancelled > 0 && number(batch.tasks.cancelled)],
       ['Rows', number(batch.records)],
       ['Rate', formatRate(batch)],
       ['End', renderEnd(batch)],

@@ -123,9 +123,10 @@ export function drawConnectionFields(form, { plugins, taken, onchange = () => {}
     return drawField(label, inputs[key], help);
   };
   const takeUrl = (input) => {
+    const { signIn } = form;
     readUrl(form, input.value);
     if (input === inputs.name) form.name = '';
-    container.querySelector('.sign-in')?.replaceWith(drawSignIn(form));
+    if (form.signIn !== signIn) container.querySelector('.sign-in')?.replaceWith(drawSignIn(form));
     showValues();
   };
   container.append(...[

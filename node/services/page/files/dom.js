@@ -60,3 +60,16 @@ const update = (old, next) => {
   if (old.type === 'checkbox') old.checked = next.checked;
   if (old.nodeName !== 'TEXTAREA') patch(old, [...next.childNodes]);
 };
+
+const MAX_PRESS_MS = 1500; // a list of choices that opens takes the release for itself
+let release = Promise.resolve();
+
+addEventListener('pointerdown', () => {
+  release = new Promise((resolve) => {
+    addEventListener('pointerup', () => setTimeout(resolve), { once: true, capture: true });
+    setTimeout(resolve, MAX_PRESS_MS);
+  });
+}, { capture: true });
+
+/** Resolves when no click is under way. A click is lost if its element is moved or replaced before the release. */
+export const waitForClick = () => release;

@@ -1,63 +1,79 @@
-// Keeps the draft of the wizard while its browser tab is reloaded.
-//
-// Credentials are never kept. That is why a connection form, the options of a step that was not completed, and edited
-// TOML are left out. The options of a completed step hold only the names of stored secrets.
+// Keeps the draft of the wizard while its browser tab is reloaded. Credentials are never kept.
 
+import { Problem } from './api.js';
+import { blankText, blankValue, hasCredentials } from './blanking.js';
 import { listEntries } from './catalog.js';
-import { createDraft, proposeSinkOptions } from './draft.js';
-import { startEndpoint } from './new-endpoints.js';
+import { createDraft, createEndpoint } from './draft.js';
+import { formatTask } from './form.js';
 
 const STORAGE_KEY = 'collect-draft';
 
 const packMaps = (maps) => [...maps].map(([stream, map]) => [stream, [...map]]);
 const unpackMaps = (pairs) => new Map(pairs.map(([stream, entries]) => [stream, new Map(entries)]));
 
-function packEndpoint(endpoint, isComplete) {
+function packEndpoint(endpoint) {
   if (!endpoint) return null;
-  const { entry, connection, options } = endpoint;
-  return { title: entry.title, connection: connection?.name, options: isComplete ? options : null };
+  const { entry, connection, form, options } = endpoint;
+  return { title: entry.title, connection: connection?.name, form: blankValue(form), options: blankValue(options) };
+}
+
+/**
+ * Return a task file without its credentials, or null if it does not parse: then they cannot be found for certain.
+ * It keeps its comments and its layout, unless a credential is written in a form that only the parser understands.
+ */
+export async function blankTaskFile(text) {
+  try {
+    const { task } = await formatTask(text);
+    const blanked = blankText(text);
+    const isEnough = await formatTask(blanked).then((rest) => !hasCredentials(rest.task), () => false);
+    return isEnough ? blanked : (await formatTask(blankValue(task))).toml;
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    return null;
+  }
 }
 
 /** Remember the draft of the wizard, or forget it if its task was started. */
 export function saveDraft(wizard) {
-  const { draft, user, reached } = wizard;
+  const { draft, user } = wizard;
   sessionStorage.removeItem(STORAGE_KEY);
-  if (wizard.isFinished || !draft.source) return;
-  const { listing, previewed, run, host, name, isNameTyped, maskKey } = draft;
+  if (wizard.isFinished || !(draft.source || draft.storedText)) return;
+  const { columns, rules, expressions, source, sink, maskKey, text, storedText, ...choices } = draft;
+  const incomplete = (hasCredentials(source?.options) && 'connect') || (hasCredentials(sink?.options) && 'sink');
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify({
     user,
-    reached,
-    source: packEndpoint(draft.source, wizard.hasCompleted('connect')),
-    sink: packEndpoint(draft.sink, wizard.hasCompleted('sink')),
-    columns: packMaps(draft.columns),
-    rules: packMaps(draft.rules),
-    expressions: [...draft.expressions],
-    choices: { listing, previewed, run, host, name, isNameTyped, maskKey: maskKey.value ? undefined : maskKey },
+    reached: incomplete ? wizard.limitProgress(incomplete) : wizard.reached,
+    source: packEndpoint(source),
+    sink: packEndpoint(sink),
+    columns: packMaps(columns),
+    rules: packMaps(rules),
+    expressions: [...expressions],
+    choices: { ...choices, text: storedText, storedText, maskKey: maskKey.value ? undefined : maskKey },
   }));
 }
 
-/** Returns null if the plugin or the connection is gone. */
+/** Returns null if the plugin is gone. Without its connection, the user chooses another. */
 function unpackEndpoint(wizard, role, saved) {
   const entry = saved && listEntries(role, wizard.plugins).find(({ title }) => title === saved.title);
-  const connection = wizard.connections.find(({ name }) => name === saved?.connection);
-  if (!entry || (saved.connection && !connection)) return null;
-  const endpoint = startEndpoint(entry, connection);
-  return saved.options ? { ...endpoint, form: null, options: saved.options } : endpoint;
+  if (!entry) return null;
+  const connection = wizard.connections.find(({ name }) => name === saved.connection) ?? null;
+  return { ...createEndpoint(entry), connection, form: saved.form ?? null, options: saved.options ?? {} };
 }
 
-/** Give the wizard the draft that the same user had before the page was reloaded, if it is still usable. */
+/** Give the wizard the draft that the same user had before the page was reloaded. */
 export function restoreDraft(wizard) {
   const saved = JSON.parse(sessionStorage.getItem(STORAGE_KEY));
   if (saved?.user !== wizard.user) return;
   const source = unpackEndpoint(wizard, 'source', saved.source);
   const sink = unpackEndpoint(wizard, 'sink', saved.sink);
-  if (!source || (saved.sink && !sink)) return;
   const maps = {
     columns: unpackMaps(saved.columns),
     rules: unpackMaps(saved.rules),
     expressions: new Map(saved.expressions),
   };
   wizard.draft = { ...createDraft(), ...saved.choices, ...maps, source, sink };
-  wizard.reached = saved.reached;
-  if (sink && !saved.sink.options) sink.options = proposeSinkOptions(wizard.draft, sink.entry);
+  wizard.reached = source ? saved.reached : 0;
+  const isGone = (before, now) => before && (!now || before.connection !== now.connection?.name);
+  if (isGone(saved.sink, sink)) wizard.reached = wizard.limitProgress('sink');
+  if (isGone(saved.source, source)) wizard.reached = wizard.limitProgress('connect');
 }

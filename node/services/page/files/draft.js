@@ -23,7 +23,10 @@ export function createDraft() {
     run: { kind: 'once', schedule: 'every 1h', time: '03:00', cron: '', isIncremental: true, cursor: '', key: '' },
     host: null, // behind a load balancer: the name of the node that has the local files, or '' for any node
     name: '',
+    offeredKey: [], // the columns that the preview has found to look like a key
+    previewError: '', // why the last preview has failed
     text: null, // the TOML, once the user edits it
+    storedText: null, // its last version that has parsed, without credentials
   };
 }
 

@@ -1,5 +1,6 @@
 // The steps of the wizard that choose a source or a sink from a gallery, and connect to it.
 
+import { confirmed } from './act.js';
 import { Problem, hasRole, isBalanced, post } from './api.js';
 import { CONNECTION_KINDS, drawGalleryCard, drawLogo, findKind, listEntries } from './catalog.js';
 import { openEditor } from './connection-dialogs.js';
@@ -12,7 +13,7 @@ import {
   usesNodeFolder,
 } from './draft.js';
 import { drawField, drawFields, drawSelect } from './form.js';
-import { drawOccupiedTables, refuseOccupiedTables } from './new-occupied.js';
+import { drawOccupiedTables, refuseOccupiedTables, refuseOwnedFolder } from './new-occupied.js';
 import { drawResponse } from './new-response.js';
 import { readTables } from './new-tables.js';
 import { storeSecrets } from './secrets.js';
@@ -25,10 +26,13 @@ const SHOWN_CONNECTIONS = 9;
 /** Draw the gallery of sources. */
 export function drawSourceStep(wizard) {
   const { draft } = wizard;
-  const choose = (entry, connection) => {
+  const choose = async (entry, connection) => {
     const isSame = draft.source?.entry.title === entry.title && (!connection || connection === draft.source.connection);
     if (!isSame) {
-      Object.assign(draft, createDraft(), { source: startEndpoint(entry, connection) });
+      const question = 'Choose another source? What you have entered in the later steps will be lost.';
+      if (draft.sink && !(await confirmed(question, 'Change the source', 'Keep it'))) return;
+      const { text, storedText } = draft;
+      Object.assign(draft, createDraft(), { text, storedText, source: startEndpoint(entry, connection) });
       wizard.invalidate();
     }
     wizard.advance();
@@ -70,6 +74,7 @@ export function drawSinkStep(wizard) {
     await storeSecrets(buildTask(draft), wizard.ownTenant);
     await post('/v1/tasks/plan', buildTask(draft));
     await refuseOccupiedTables(wizard);
+    await refuseOwnedFolder(draft);
   };
   const change = h('button.small', { type: 'button', onclick: () => setSink(null) }, 'Change sink');
   return drawEndpointForm(wizard, 'sink', check, change);
@@ -90,7 +95,7 @@ async function checkSink(draft) {
 }
 
 /** Create an endpoint for an entry of the gallery. Without a saved connection, an admin gets a form for a new one. */
-export function startEndpoint(entry, connection = null) {
+function startEndpoint(entry, connection = null) {
   const needsForm = !connection && !entry.isLocal && entry.kinds.length > 0 && hasRole('admin');
   return { ...createEndpoint(entry), connection, form: needsForm ? createConnectionForm(entry.kinds[0]) : null };
 }

@@ -1,6 +1,6 @@
 // The last step of the wizard: once, on a schedule or continuously, and the start.
 
-import { say } from './act.js';
+import { confirmed, say } from './act.js';
 import { Problem, get, post, taskPath } from './api.js';
 import { drawLogo } from './catalog.js';
 import { h } from './dom.js';
@@ -164,8 +164,17 @@ export function drawColumnCursor({ cursor, key }, known, modes, choose) {
   ];
 }
 
+function describeFullRuns(sink, modes) {
+  const mode = sink.mode ?? ((sink.key && 'upsert') || (modes.includes('replace') ? 'replace' : 'append'));
+  if (mode === 'append') return 'Each run reads all rows and adds them to the earlier ones, so rows will repeat.';
+  if (mode === 'upsert' && !['delete', 'mark'].includes(sink.on_delete)) {
+    return 'Each run reads all rows and updates the copy by key. Deleted rows will stay in the copy.';
+  }
+  return 'Each run reads all rows, so updates and deletes in the source reach the copy.';
+}
+
 function describeRuns(draft, task) {
-  if (!task.incremental) return 'Each run reads all rows, so updates and deletes in the source reach the copy.';
+  if (!task.incremental) return describeFullRuns(task.sink, draft.sink.entry.info.modes);
   const upserts = draft.sink.entry.info.modes.includes('upsert') && task.sink.mode !== 'append';
   const tables = listSelected(draft);
   const keyless = tables.filter(({ cursor, key }) => cursor && upserts && !key.length);
@@ -242,7 +251,15 @@ function drawRemedy(message) {
   return h('div', null, parts.map((part, index) => (index % 2 ? h('pre', null, part.replace(/;?$/, ';')) : drawText(part))));
 }
 
+/** Ask whether to start a task whose preview has failed with this error. Without an error, there is nothing to ask. */
+export async function confirmStart(error) {
+  const question = `Start although the preview has failed? The first run will probably fail too: ${error}`;
+  return !error || confirmed(question, 'Start anyway');
+}
+
 async function startDraft(wizard) {
+  await wizard.preview?.loading;
+  if (!(await confirmStart(wizard.draft.previewError))) return;
   const task = wizard.buildTask();
   await storeSecrets(task, wizard.ownTenant);
   if (wizard.draft.run.kind === 'continuous') await tryTask(task);

@@ -1,14 +1,19 @@
 // The alternative to the wizard's steps: write or paste a task file.
 
+import { confirmed } from './act.js';
 import { Problem, post } from './api.js';
 import { h } from './dom.js';
+import { blankTaskFile } from './draft-storage.js';
 import { drawField, formatTask } from './form.js';
-import { startTask } from './new-start.js';
+import { confirmStart, startTask } from './new-start.js';
 import { tryTask } from './preview.js';
-import { drawProblem } from './refusals.js';
+import { describeProblem, drawProblem } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { capitalize, prose, table, when } from './show.js';
 
+const STORE_DELAY_MS = 200;
+const KEPT = 'TOML or JSON. A reload keeps it, without its passwords and tokens.';
+const NOT_KEPT = 'This does not parse yet, so a reload would bring back its last valid version.';
 const EXAMPLE = `name = "sales"
 
 [source]
@@ -22,8 +27,21 @@ path = "lake/sales"`;
 /** Draw an editor that begins with the task of the wizard. */
 export function drawTextStep(wizard) {
   const { draft } = wizard;
+  let storeTimer = 0;
+  let failure = { text: null }; // of the last preview
+  const store = async (text) => {
+    const blanked = await blankTaskFile(text);
+    if (text !== draft.text) return;
+    draft.storedText = blanked ?? draft.storedText;
+    field.querySelector('small').textContent = blanked === null ? NOT_KEPT : KEPT;
+    field.dataset.kept = blanked !== null;
+  };
   const oninput = () => {
     draft.text = area.value;
+    reset.hidden = !draft.source;
+    delete field.dataset.kept;
+    clearTimeout(storeTimer);
+    storeTimer = setTimeout(store, STORE_DELAY_MS, area.value);
   };
   const area = h('textarea', { rows: 20, required: true, spellcheck: 'false', placeholder: EXAMPLE, oninput });
   const result = h('div.stack', { 'aria-live': 'polite' });
@@ -42,15 +60,31 @@ export function drawTextStep(wizard) {
   const preview = async () => {
     const task = await readTask();
     result.replaceChildren(h('p.waiting', null, 'Reading the first rows…'));
-    return [(await post('/v1/tasks/plan', task)).map(drawPlan), drawSample(await tryTask(task))];
+    const text = area.value;
+    const plans = await post('/v1/tasks/plan', task);
+    failure = { text: null };
+    const sample = await tryTask(task).catch((error) => {
+      failure = { text, error: describeProblem(error) };
+      throw error;
+    });
+    return [plans.map(drawPlan), drawSample(sample)];
   };
   const fillIn = async () => {
     area.value = draft.text ?? (draft.source ? (await formatTask(wizard.buildTask())).toml : '');
   };
   show(fillIn);
-  const field = drawField('Task file', area, 'TOML or JSON. If you go back to the steps, changes made here are lost.');
-  const extra = h('button', { type: 'button', onclick: () => show(preview) }, 'Check and preview');
-  const submit = async () => startTask(wizard, await readTask());
+  const discardEdits = async () => {
+    if (!(await confirmed('Use the task of the steps? Your changes to this file will be lost.', 'Use it'))) return;
+    Object.assign(draft, { text: null, storedText: null });
+    wizard.show();
+  };
+  const field = drawField('Task file', area, KEPT);
+  const reset = h('button', { type: 'button', hidden: !draft.source || draft.text === null, onclick: discardEdits },
+    'Use the task of the steps');
+  const extra = [reset, h('button', { type: 'button', onclick: () => show(preview) }, 'Check and preview')];
+  const submit = async () => {
+    if (await confirmStart(failure.text === area.value && failure.error)) await startTask(wizard, await readTask());
+  };
   return wizard.drawForm([field, result], { label: 'Start the task', extra, submit });
 }
 

@@ -1,16 +1,17 @@
 // The wizard that creates a task. It keeps the draft, shows the step that the address names, and the matching TOML.
 
+import { confirmed } from './act.js';
 import { Problem, get, hasRole } from './api.js';
 import { loadSystems } from './catalog.js';
-import { h } from './dom.js';
+import { h, patch } from './dom.js';
 import { restoreDraft, saveDraft } from './draft-storage.js';
-import { buildTask, createDraft, hasStreams, hasTables, listSelected } from './draft.js';
+import { buildTask, createDraft, hasTables } from './draft.js';
 import { formatTask } from './form.js';
 import { drawConnectStep, drawSinkStep, drawSourceStep } from './new-endpoints.js';
+import { drawPreviewStep } from './new-preview.js';
 import { drawStartStep } from './new-start.js';
 import { drawTablesStep } from './new-tables.js';
 import { drawTextStep } from './new-text.js';
-import { Preview } from './preview.js';
 import { drawSubmitForm } from './refusals.js';
 import { card, emptyState, pageTitle, prose } from './show.js';
 
@@ -26,7 +27,12 @@ const STEPS = [
 const TEXT_STEP = { name: 'toml', draw: drawTextStep };
 
 let wizard = null;
-addEventListener('pagehide', () => wizard && saveDraft(wizard));
+addEventListener('pagehide', () => {
+  if (!wizard) return;
+  // A field reports a URL only when it is left.
+  if (wizard.root.contains(document.activeElement)) document.activeElement.onchange?.({ target: document.activeElement });
+  saveDraft(wizard);
+});
 
 /** Show the wizard. It is drawn only when the step changes, so that a refresh of the page never disturbs typing. */
 export async function newTask({ ref = '', mesh }) {
@@ -78,9 +84,9 @@ class Wizard {
     return STEPS.filter(({ applies }) => applies?.(this.draft) ?? true);
   }
 
-  /** Whether the step of this name has passed its check, and was not changed since. */
-  hasCompleted(name) {
-    return STEPS.findIndex((step) => step.name === name) < this.reached;
+  /** Return what `reached` is if the step of this name must pass its check again. */
+  limitProgress(name) {
+    return Math.min(this.reached, STEPS.findIndex((step) => step.name === name));
   }
 
   /** Build the task as it stands. It has a name and a schedule once the last step was shown. */
@@ -94,18 +100,23 @@ class Wizard {
     this.step = [...reachable, TEXT_STEP].find((step) => step.name === name) ?? reachable.at(-1);
     if (this.step.name !== name) history.replaceState(null, '', `#/new/${this.step.name}`);
     const isText = this.step === TEXT_STEP;
-    const startOver = this.draft.source && h('button.plain', { onclick: () => this.#startOver() }, 'Start over');
+    const isEdited = this.draft.text !== null;
+    const startOver = (this.draft.source || isEdited)
+      && h('button.plain', { onclick: () => this.#startOver() }, 'Start over');
     this.root.replaceChildren(
       pageTitle('New task', null, startOver, !isText && h('a.button', { href: '#/new/toml' }, 'Edit as TOML')),
       isText ? '' : h('nav', { 'aria-label': 'Steps' }, this.#progress),
+      !isText && isEdited ? h('p.notice.info', null, 'You have edited the task file. These steps do not have those '
+        + 'changes, but they are kept under ', h('a', { href: '#/new/toml' }, 'Edit as TOML'), '.') : '',
       h('div.wizard-body', { 'data-wide': isText || this.step.isWide },
         h('section.card', null, this.step.draw(this)),
         !isText && h('aside.card.toml', null, h('h2', null, 'Task file'), this.#toml,
           h('small.quiet', null, prose('The same task as TOML, for version control or `collect submit`.')))));
-    this.#showChanges();
+    this.update();
   }
 
-  #startOver() {
+  async #startOver() {
+    if (!(await confirmed('Start over? All that you have entered here will be lost.', 'Start over', 'Keep it'))) return;
     this.draft = createDraft();
     this.reached = 0;
     this.show('connect');
@@ -119,15 +130,10 @@ class Wizard {
 
   /** Report a change of the draft. */
   update = () => {
-    this.draft.text = null;
-    this.#showChanges();
-  };
-
-  #showChanges() {
-    this.#progress.replaceChildren(...this.#steps.map((step) => this.#drawStepLink(step)));
+    patch(this.#progress, this.#steps.map((step) => this.#drawStepLink(step)));
     clearTimeout(this.#tomlTimer);
     this.#tomlTimer = setTimeout(() => this.#showToml(), TOML_DELAY_MS);
-  }
+  };
 
   async #showToml() {
     const timer = this.#tomlTimer;
@@ -179,30 +185,4 @@ class Wizard {
     const before = h('a.button', { href: `#/new/${previous.name}` }, 'Back');
     return drawSubmitForm(content, { label: 'Continue', before, submit, ...settings });
   }
-}
-
-/** Draw the step that shows the first rows, and read them. */
-function drawPreviewStep(wizard) {
-  const { draft } = wizard;
-  const preview = new Preview({
-    draft,
-    tables: listSelected(draft),
-    findsStreams: hasStreams(draft),
-    showsSinks: !draft.sink.connection,
-    tenant: wizard.ownTenant,
-    buildTrial: (stream) => buildTrial(draft, stream),
-    onchange: (isExpression) => (isExpression ? wizard.invalidate() : wizard.update()),
-  });
-  const heading = wizard.drawHeading('Check the first rows',
-    'This is what the sink will get. Nothing has been written yet.');
-  const check = () => preview.checkStreams(
-    [...draft.expressions].filter(([, options]) => Object.keys(options).length > 0).map(([stream]) => stream));
-  preview.load();
-  return wizard.drawForm([heading, preview.streamChoice, preview.expressionForm, preview.content], { check });
-}
-
-function buildTrial(draft, stream) {
-  const task = buildTask(draft, { only: stream });
-  if (hasTables(draft) || !stream) return task;
-  return { ...task, streams: { '*': { skip: true }, [stream]: { ...task.streams?.[stream], skip: false } } };
 }

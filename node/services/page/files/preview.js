@@ -1,7 +1,7 @@
 // Shows the first rows as they will be stored, and filters, computes, masks or drops. The wizard and the editor use it.
 
 import { Problem, hasRole, post } from './api.js';
-import { h } from './dom.js';
+import { h, waitForClick } from './dom.js';
 import { drawFields, drawSelect } from './form.js';
 import { drawProblem } from './refusals.js';
 import { TypedSecret, storeSecrets } from './secrets.js';
@@ -9,6 +9,7 @@ import { badge, capitalize, count, prose } from './show.js';
 
 const MAX_CHIPS = 12;
 const FILTERED = 'by a transform'; // the reason in `left_out` for the rows that the user does not want
+const KEY_NOTE = /looks like a key/;
 const WAITING = 'Reading the first rows…';
 const RULES = [
   [undefined, 'Keep'],
@@ -49,11 +50,11 @@ export function tryTask(task, { isWanted = () => true, query } = {}) {
  * - `tables`: the streams to choose from, each with `name`, `key` and maybe a `label`. '' names the whole task.
  * - `findsStreams`: without `tables`, take the streams from the first sample.
  * - `buildTrial(stream)`: returns the task that reads this stream. `tenant`: for `storeSecrets`.
- * - `onchange(isExpression)`: called after each change. `onsample`: optional, called after each sample.
+ * - `onchange(isExpression)`: called after each change. `onsample`, `onfailure`: optional, get each result.
  * - `listSharedRules(stream)`: optional, returns the rules that the stream has in common with others, by column.
  * - `getSharedFilter(stream)`: optional, returns the filter that the stream has in common with others.
  * - `savedRules`: optional, the rules to which an undo returns before any rows were read.
- * - `showsSinks`: also say where the rows would go.
+ * - `showsSinks`: also say where the rows would go. `offersKey`: leave out the note on a key, which has a control.
  */
 export class Preview {
   streamChoice = h('div.chips', { hidden: true });
@@ -114,18 +115,28 @@ export class Preview {
     this.expressionForm.replaceChildren(note || '', h('div', { onchange: () => this.load(), onkeydown }, fields));
   }
 
-  async load() {
+  /** Read the rows again, and show them. `loading` resolves when the latest reading has ended. */
+  load() {
+    this.loading = this.#load();
+    return this.loading;
+  }
+
+  async #load() {
     const turn = ++this.#latest;
     const isWanted = () => turn === this.#latest;
+    await waitForClick();
     if (!this.content.querySelector('.preview')) this.content.replaceChildren(h('p.waiting', null, WAITING));
     this.content.classList.add('stale');
     let shown;
     try {
       const sample = await this.#readSample(this.draft.previewed, isWanted);
+      await waitForClick();
       shown = isWanted() && this.#drawSample(sample);
     } catch (error) {
       if (!(error instanceof Problem)) throw error;
+      await waitForClick();
       shown = this.#drawFailure(error);
+      if (isWanted()) this.subject.onfailure?.(error);
     }
     if (!isWanted()) return;
     const focused = document.activeElement.getAttribute('aria-label');
@@ -180,7 +191,7 @@ export class Preview {
     const rules = draft.rules.get(stream) ?? new Map();
     this.#rememberColumns(stream, sample, rules);
     this.#workingRules.set(stream, [...rules]);
-    this.subject.onsample?.();
+    this.subject.onsample?.(sample);
     const key = this.tables.find(({ name }) => name === stream)?.key ?? [];
     return [
       this.#drawRows(sample, stream, rules, key),
@@ -191,7 +202,8 @@ export class Preview {
         ? h('p.quiet', null, `${count(rows, 'row')} of the sample ${rows === 1 ? 'is' : 'are'} filtered out.`)
         : h('p.notice', null, `${count(rows, 'row')} left out: ${reason}`))),
       [sample.note, ...sample.warnings].filter(Boolean).map((text) => h('p.notice', null, prose(capitalize(text)))),
-      (sample.notes ?? []).map((text) => h('p.quiet', null, text)),
+      (sample.notes ?? []).filter((text) => !(this.subject.offersKey && KEY_NOTE.test(text))).map(
+        (text) => h('p.quiet', null, text)),
       this.subject.showsSinks && sample.sinks.map((sink) =>
         h('p.quiet', null, 'Sink: ', h('span.address', null, sink))),
     ];

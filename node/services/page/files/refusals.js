@@ -14,6 +14,15 @@ export function findControl(form, pointer) {
 
 const formatAllowed = (value) => (typeof value === 'string' ? value : JSON.stringify(value));
 
+const describePlace = (pointer) =>
+  pointer.split('/').filter((part) => part && part !== '0').map(formatLabel).join(' › ');
+
+/** Put a refusal into one text, with labels in place of JSON pointers. */
+export const describeProblem = ({ message, errors }) => errors
+  .map(({ pointer, message: text, remedy }) =>
+    [pointer && `${describePlace(pointer)}: `, text, remedy && `. ${capitalize(remedy)}`].filter(Boolean).join(''))
+  .join('; ') || message;
+
 const drawError = ({ message, remedy, allowed }) => [
   prose(message),
   remedy && ['. ', prose(capitalize(remedy))],
@@ -45,8 +54,6 @@ export function markProblems(form, problem) {
 
 /** Draw a refusal of the API. `title` says that nothing has happened, so it is left out if that is not known. */
 export function drawProblem({ message, errors = [], mayHaveChanged }, title) {
-  const describePlace = (pointer) =>
-    pointer.split('/').filter((part) => part && part !== '0').map(formatLabel).join(' › ');
   const drawItem = (error) =>
     h('li', null, error.pointer && h('strong', null, `${describePlace(error.pointer)}: `), drawError(error));
   return h('div.notice.bad', { role: 'alert' },

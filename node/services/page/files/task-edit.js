@@ -1,11 +1,12 @@
 // Edits a task, by form or as TOML, and shows what the change will do before it is applied.
 
-import { say } from './act.js';
-import { Problem, ask, get, post, taskPath } from './api.js';
+import { control, say } from './act.js';
+import { Problem, ask, get, taskPath } from './api.js';
 import { loadSystems } from './catalog.js';
-import { h } from './dom.js';
+import { h, waitForClick } from './dom.js';
 import { drawFields, formatTask, readDefinition } from './form.js';
 import { formatLabel } from './labels.js';
+import { guardInput } from './leaving.js';
 import { drawProblem, markProblems, placeErrors } from './refusals.js';
 import { storeSecrets } from './secrets.js';
 import { card, prose, table } from './show.js';
@@ -32,11 +33,13 @@ const RANGE_OPTIONS = {
 
 let editor = null; // it holds what was typed, so refreshes of the page must not replace it
 
-addEventListener('hashchange', () => { editor = null; });
+addEventListener('hashchange', () => {
+  if (location.hash !== editor?.address) editor = null;
+});
 
 /** Show the editor of a task. The same element is returned until the user leaves it. */
 export function renderEditor(task, mesh) {
-  if (editor?.id !== task.id) editor = { id: task.id, element: createEditor(task, mesh) };
+  if (editor?.id !== task.id) editor = { id: task.id, address: location.hash, element: createEditor(task, mesh) };
   return editor.element;
 }
 
@@ -53,7 +56,8 @@ async function createEditor(task, mesh) {
     runStep(session, reviewChange);
   };
   session.switcher = h('div.chips');
-  session.form = h('form.editor', { onsubmit, oninput: () => resetReview(session) }, session.body, session.review);
+  session.form = h('form.editor', { onsubmit, oninput: () => noteChange(session) }, session.body, session.review);
+  guardInput(() => session.isChanged && session.form.isConnected);
   showForm(session);
   const title = h('div', null, h('h1', null, `Edit ${nameTask(task)}`));
   return h('div', { 'data-key': `edit ${task.id} ${performance.now()}` },
@@ -73,6 +77,11 @@ async function runStep(session, step) {
     session.review.prepend(drawProblem(placeErrors(session.form, error), 'The task was not changed.'));
     if (!session.form.querySelector('.field-error')) session.review.scrollIntoView({ block: 'nearest' });
   }
+}
+
+function noteChange(session) {
+  session.isChanged = true;
+  resetReview(session);
 }
 
 function resetReview(session) {
@@ -127,13 +136,14 @@ function showForm(session) {
 
   const sinks = [draft.sink ?? []].flat();
   draft.limits ??= {};
-  session.data = new DataEditor(draft, session.plugins, session.mesh.tenant, () => resetReview(session));
+  session.data = new DataEditor(draft, session.plugins, session.mesh.tenant, () => noteChange(session));
+  const reloadData = () => waitForClick().then(() => session.data?.reload());
   showContent(session,
     session.data.root,
     card('Schedule', drawOwn(SCHEDULE_OPTIONS, draft, '')),
     draft.range && card(`Range of ${draft.range.field}`, drawOwn(RANGE_OPTIONS, draft.range, '/range')),
     card('Limits', drawOwn(LIMIT_OPTIONS, draft.limits, '/limits')),
-    h('div', { onchange: () => session.data.reload() }, renderPlugin(session, 'source', draft.source, '/source')),
+    h('div', { onchange: reloadData }, renderPlugin(session, 'source', draft.source, '/source')),
     sinks.map((sink, index) => renderPlugin(session, 'sink', sink, index ? `/sink/${index}` : '/sink')),
     h('p.quiet', null, 'Choose TOML to edit all other settings. The form keeps them as they are.'));
 }
@@ -159,6 +169,7 @@ async function reviewChange(session) {
   const latest = await get(taskPath(session.task.id));
   const isOutdated = JSON.stringify(latest.spec) !== JSON.stringify(session.task.spec);
   if (Object.keys(plan.changes).length === 0) {
+    session.isChanged = false;
     resetReview(session);
     session.review.prepend(h('p.notice.info', { role: 'status' }, 'The task already has this definition.'));
     session.review.scrollIntoView({ block: 'nearest' });
@@ -227,7 +238,8 @@ function renderApplyButtons(session, reviewed) {
     renderButton('button', 'Continue editing', resetReview));
 }
 
-async function applyChange({ task }, { toml, plan }, { runNow = false, reload = false } = {}) {
+async function applyChange(session, { toml, plan }, { runNow = false, reload = false } = {}) {
+  const { task } = session;
   try {
     await ask('PUT', taskPath(task.id) + (reload ? '?reload=true' : ''), toml, TOML, { 'If-Match': `"${plan.revision}"` });
   } catch (error) {
@@ -235,7 +247,8 @@ async function applyChange({ task }, { toml, plan }, { runNow = false, reload = 
     const detail = 'Someone has changed or run the task since your review. Review it again.';
     throw new Problem({ status: 412, detail });
   }
+  session.isChanged = false;
   say('The task was changed.');
   location.hash = taskAddress(task);
-  if (runNow) await post(taskPath(task.id, 'run')).catch((error) => say(error.message, { bad: true }));
+  if (runNow) await control('run', [task.id]);
 }

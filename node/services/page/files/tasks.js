@@ -1,12 +1,13 @@
 // The list of tasks. The nodes filter and sort it, and one request fills a whole page.
 
-import { button, confirmed, control, controlMatching, slowDown } from './act.js';
+import { button, control, slowDown } from './act.js';
 import { get, hasRole } from './api.js';
 import { h } from './dom.js';
 import { capitalize, card, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
 import {
   findRemark, nameTask, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
 } from './task-cells.js';
+import { applyToMatching } from './tasks-actions.js';
 import { countTasks } from './verdict.js';
 
 const COLUMNS = [
@@ -53,7 +54,9 @@ const renderTable = (mesh, headings, items, renderFirstCell) => {
 
 /** Go to the first page of the list `view`, with these changes to its query. An empty value removes a key. */
 export const changeQuery = (view, query, changes) => {
-  const next = new URLSearchParams(query);
+  // A search that the same click has just submitted is in the address, but not yet in `query`.
+  const [path, current] = location.hash.split('?');
+  const next = new URLSearchParams(path === `#/${view}` ? current : query);
   next.delete('cursor');
   for (const [name, value] of Object.entries(changes)) {
     if (value) next.set(name, value);
@@ -82,14 +85,16 @@ export const renderPaging = (page, query, go) => h('div.actions', null,
 
 const renderFilters = (mesh, filter, go) => {
   const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
+  const searchText = (text) => go({ text, description: '' });
+  const searchName = (text) => (/[/:?]/.test(text) ? go({ name: '', text, description: '' }) : go({ name: toPattern(text) }));
   const states = STATES.filter((word) => mesh.tasks[word] || word === filter.state);
   const renderStateChip = (word) => renderChip(
     [STATE_LABELS[word] ?? capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))],
     filter.state === word,
     () => go({ state: word }));
   return h('div.filters', null,
-    renderSearch('Search by name', filter.name, (text) => go({ name: toPattern(text) })),
-    renderSearch('Search descriptions', filter.description, (text) => go({ description: text })),
+    renderSearch('Search by name', filter.name, searchName),
+    renderSearch('Search URLs and descriptions', filter.text ?? filter.description, searchText),
     !mesh.tenant && renderSearch('Tenant', filter.tenant, (text) => go({ tenant: text })),
     renderChip(['All ', h('b', null, number(countTasks(mesh)))], !filter.state, () => go({ state: '' })),
     states.map(renderStateChip),
@@ -101,30 +106,24 @@ const renderCauses = (groups, chosen, go) => h('div.chips', null,
   groups.slice(0, MAX_CAUSES).map(({ cause, summary }) =>
     renderChip(summary || cause, cause === chosen, () => go({ cause }), summary || cause)));
 
-/** Apply an action to the marked tasks, or without any to all that match the filter. */
-const applyAction = async (action, filter) => {
-  if (marked.size) return control(action, [...marked]);
-  const given = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
-  const isFiltered = Object.keys(given).length > 0;
-  const label = `${capitalize(action)} all ${isFiltered ? 'matching tasks' : 'tasks'}`;
-  if (!(await confirmed(`${label}? This includes the tasks on other pages of the list.`, label))) return undefined;
-  const resume = () => controlMatching('resume', { ...given, state: 'paused' });
-  const undo = action === 'pause' && { label: 'Resume all that match', work: resume };
-  return controlMatching(action, isFiltered ? given : { all: true }, undo);
+const controlMarked = (action, tasks) => {
+  const isUnchanged = ({ state }) => (state === 'paused') === (action === 'pause');
+  return control(action, tasks.map(({ id }) => id), {}, tasks.filter(isUnchanged).map(({ id }) => id));
 };
 
-const renderActions = (page, filter, refresh) => {
-  // An action on all matching tasks cannot select them by their descriptions.
-  if (filter.description && !marked.size) return h('p.quiet', null, 'Mark the tasks that you want to change.');
+const renderActions = (page, { mesh, filter, refresh }) => {
+  // An action on all matching tasks cannot select them by a text.
+  if ((filter.description || filter.text) && !marked.size) return h('p.quiet', null, 'Mark the tasks that you want to change.');
   const all = page.next ? 'All that match:' : `All ${number(page.items.length)}:`;
   const markedTasks = page.items.filter(({ id }) => marked.has(id));
+  const apply = (action) => (marked.size ? controlMarked(action, markedTasks) : applyToMatching(action, filter, mesh));
   const unmark = () => {
     marked.clear();
     refresh();
   };
   return h('div.actions.toolbar', null,
     h('span.quiet', null, marked.size ? `${number(marked.size)} marked:` : all),
-    ACTIONS.map((action) => button(capitalize(action), () => applyAction(action, filter), { kind: 'small' })),
+    ACTIONS.map((action) => button(capitalize(action), () => apply(action), { kind: 'small' })),
     marked.size > 0 && button('Slow down', () => slowDown(markedTasks), { kind: 'small' }),
     marked.size > 0 && h('button.plain.small', { onclick: unmark }, 'Unmark'));
 };
@@ -151,7 +150,9 @@ const renderHeading = ({ title, order, kind }, sort, go) => {
 const renderList = (page, { mesh, filter, sort, go, refresh }) => {
   if (!page.items.length) {
     const clear = h('a.button', { href: '#/tasks' }, 'Show all tasks');
-    return card(null, emptyState('search', 'No task matches', 'Try another name, or remove a filter.', clear));
+    const searchText = () => go({ name: '', text: filter.name.replaceAll('*', ''), description: '' });
+    const other = filter.name && h('button', { onclick: searchText }, 'Search URLs and descriptions');
+    return card(null, emptyState('search', 'No task matches', 'Try another name, or remove a filter.', other, clear));
   }
   const mayChange = hasRole('operator');
   const ids = page.items.map(({ id }) => id);
@@ -159,13 +160,13 @@ const renderList = (page, { mesh, filter, sort, go, refresh }) => {
   const renderMark = (task) =>
     mayChange && h('td.col-mark', null, renderCheckbox(`Mark ${nameTask(task)}`, [task.id], refresh));
   return card(null,
-    mayChange && renderActions(page, filter, refresh),
+    mayChange && renderActions(page, { mesh, filter, refresh }),
     renderTable(mesh, [markAll, COLUMNS.map((column) => renderHeading(column, sort, go))], page.items, renderMark));
 };
 
 /** The view `#/tasks`. Its filters, its order and its page are kept in the address. */
 export const tasks = async ({ mesh, query, refresh }) => {
-  const keys = ['state', 'name', 'description', 'tenant', 'last_run'];
+  const keys = ['state', 'name', 'description', 'text', 'tenant', 'last_run'];
   const filter = Object.fromEntries(keys.map((key) => [key, query.get(key)]));
   const sort = query.get('sort') ?? 'name';
   const cause = query.get('cause');

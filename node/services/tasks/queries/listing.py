@@ -16,6 +16,7 @@ from msgspec import Meta
 from pyroaring import BitMap
 
 from collect_node.grouping import group_by
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
@@ -81,6 +82,9 @@ _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "fai
 _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
 _Batched = Annotated[bool | None, Param("`false`: only tasks that are in no batch. `true`: only tasks of batches.")]
 _Description = Annotated[str | None, Param("Only tasks whose description contains this text, in any case.")]
+_Text = Annotated[
+    str | None, Param("Like `description`, but the text may instead be in the URL or path of the source.")
+]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
@@ -120,6 +124,17 @@ class TaskSelector(NamedTuple):
     dead_letters: bool = False
     batch: str | None = None
     error: str | None = None
+
+
+class ListFilter(NamedTuple):
+    """Narrows a list further than a change of many tasks can be narrowed; see `TaskSearch`."""
+
+    batched: bool | None = None
+    description: str | None = None
+    searches_label: bool = False
+
+
+NO_LIST_FILTER = ListFilter()
 
 
 def _read_task_filter(
@@ -190,21 +205,21 @@ class TaskLists:
     )
     async def list_tasks(
         self, request: web.Request, selection: QueryFilter, *,
-        batched: _Batched = None, description: _Description = None,
+        batched: _Batched = None, description: _Description = None, text: _Text = None,
         sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
     ) -> web.Response:  # fmt: skip
         """List one page of the tasks that match. They are sorted by id, or by `sort`; a leading `-` reverses it."""
         if sort is not None and sort not in SORT_ORDERS:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
+        if text and description:
+            raise build_parameter_error("text", "cannot be combined with description, which it searches too")
+
+        narrowing = ListFilter(batched, text or description, searches_label=bool(text))
         with cancel_on_disconnect(request):
             if sort is None:
-                page = await self.fetch_page(
-                    selection, limit=limit, cursor=cursor, batched=batched, description=description
-                )
+                page = await self.fetch_page(selection, limit=limit, cursor=cursor, narrowing=narrowing)
             else:
-                page = await self._fetch_sorted_page(
-                    selection, sort, limit=limit, cursor=cursor or "0", batched=batched, description=description
-                )
+                page = await self._fetch_sorted_page(selection, sort, narrowing, limit=limit, cursor=cursor or "0")
 
         for task in page.items:
             add_endpoints(task)
@@ -236,30 +251,20 @@ class TaskLists:
         *,
         limit: int,
         cursor: str | None = None,
-        batched: bool | None = None,
-        description: str | None = None,
+        narrowing: ListFilter = NO_LIST_FILTER,
     ) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
         after = parse_task_id(cursor) if cursor else None
         if cursor and after is None:
             raise _build_cursor_error()
-        call = ListTasks(
-            slots=[], limit=limit, after=after, batched=batched, description=description, **selection._asdict()
-        )
+        call = ListTasks(slots=[], limit=limit, after=after, **narrowing._asdict(), **selection._asdict())
         answers, missing = await self.search_mesh(call, first_slot=after.slot if after else 0)
         tasks = sorted((task for answer in answers for task in answer), key=lambda task: parse_task_id(task.id) or ())
         next_cursor = tasks[limit - 1].id if len(tasks) > limit else None
         return TaskPage(items=tasks[:limit], next=next_cursor, partial=bool(missing), missing=missing)
 
     async def _fetch_sorted_page(
-        self,
-        selection: TaskSelector,
-        sort: str,
-        *,
-        limit: int,
-        cursor: str,
-        batched: bool | None,
-        description: str | None,
+        self, selection: TaskSelector, sort: str, narrowing: ListFilter, *, limit: int, cursor: str
     ) -> TaskPage:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         start = parse_offset(cursor)
@@ -270,8 +275,7 @@ class TaskLists:
             limit=end,
             sort=sort,
             keys_only=start > 0,
-            batched=batched,
-            description=description,
+            **narrowing._asdict(),
             **selection._asdict(),
         )
         answers, missing = await self.search_mesh(call)
@@ -494,13 +498,13 @@ class SlotSearch:
                 continue
             indices = _select_tasks(rows, search, states)
             if indices and search.description:
-                indices = self._select_described(entry, indices, search.description)
+                indices = self._select_described(entry, indices, search)
             yield _Match(entry, rows, indices) if indices else None
 
-    def _select_described(self, entry: IndexEntry, indices: BitMap, text: str) -> BitMap:
+    def _select_described(self, entry: IndexEntry, indices: BitMap, search: TaskSearch[Any]) -> BitMap:
         """Select the tasks whose description contains a text. The index has no descriptions, so each spec is read."""
         readers = self._iter_readers(entry.slot, entry.submission, indices, read_wall_ms())
-        matching = (reader for reader in readers if _contains_text(reader.effective.spec.description, text))
+        matching = (reader for reader in readers if _has_text(reader.effective.spec, search))
         return BitMap(reader.id.task_index for reader in matching)
 
     def _iter_readers(self, slot: int, submission: str, indices: Iterable[int], wall_ms: int) -> Iterator[TaskReader]:
@@ -716,6 +720,13 @@ def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str
             if not search.error or matches_error(failure.error, search.error):
                 matching |= failed
     return selected & matching
+
+
+def _has_text(spec: TaskSpec, search: TaskSearch[Any]) -> bool:
+    text = search.description or ""
+    if _contains_text(spec.description, text):
+        return True
+    return search.searches_label and _contains_text(build_label(spec), text.rpartition("://")[2])  # it has no scheme
 
 
 def _contains_text(description: str, text: str) -> bool:
