@@ -67,8 +67,10 @@ async def test_a_cancelled_batch_says_so_and_is_not_retried_unasked(tmp_path: Pa
 
         await tab.page.get_by_label("Search by name").fill("/gone/2")
         await tab.page.keyboard.press("Enter")
+        await tab.click("Search URLs and descriptions")
         await tab.wait_for_text("Mark the tasks that you want to change.")
         assert [name[-7:] for name in await tab.page.locator("a.name").all_inner_texts()] == ["/gone/2"]
+        assert await tab.page.get_by_label("URL or description").input_value() == "/gone/2"
         assert tab.complaints == []
 
 

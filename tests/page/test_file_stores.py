@@ -1,4 +1,4 @@
-"""In a real browser: the wizard connects to a real SFTP server and a real S3 store, and copies from one to the other."""
+"""In a real browser: the wizard connects to a real SFTP server and a real S3 store, and copies between them."""
 
 from contextlib import closing
 from pathlib import Path

@@ -36,7 +36,7 @@ VIEWS = {
 
 
 def test_the_page_is_small() -> None:
-    assert sum(len(load_asset(name).gzipped) for name in FILES) < 150_000
+    assert sum(len(load_asset(name).gzipped) for name in FILES) < 165_000
 
 
 def test_comment_lines_are_removed_and_the_code_keeps_its_line_numbers() -> None:

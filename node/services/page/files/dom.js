@@ -58,6 +58,7 @@ const update = (old, next) => {
   }
   for (const name of HANDLERS) old[name] = next[name];
   if (old.type === 'checkbox') old.checked = next.checked;
+  if (old.type === 'search' && old !== document.activeElement) old.value = next.value;
   if (old.nodeName !== 'TEXTAREA') patch(old, [...next.childNodes]);
 };
 

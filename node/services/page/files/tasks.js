@@ -85,16 +85,14 @@ export const renderPaging = (page, query, go) => h('div.actions', null,
 
 const renderFilters = (mesh, filter, go) => {
   const toPattern = (text) => (!text || text.includes('*') ? text : `*${text.toLowerCase()}*`);
-  const searchText = (text) => go({ text, description: '' });
-  const searchName = (text) => (/[/:?]/.test(text) ? go({ name: '', text, description: '' }) : go({ name: toPattern(text) }));
   const states = STATES.filter((word) => mesh.tasks[word] || word === filter.state);
   const renderStateChip = (word) => renderChip(
     [STATE_LABELS[word] ?? capitalize(word), ' ', h('b', null, number(mesh.tasks[word] ?? 0))],
     filter.state === word,
     () => go({ state: word }));
   return h('div.filters', null,
-    renderSearch('Search by name', filter.name, searchName),
-    renderSearch('Search URLs and descriptions', filter.text ?? filter.description, searchText),
+    renderSearch('Search by name', filter.name, (text) => go({ name: toPattern(text) })),
+    renderSearch('URL or description', filter.text ?? filter.description, (text) => go({ text, description: '' })),
     !mesh.tenant && renderSearch('Tenant', filter.tenant, (text) => go({ tenant: text })),
     renderChip(['All ', h('b', null, number(countTasks(mesh)))], !filter.state, () => go({ state: '' })),
     states.map(renderStateChip),

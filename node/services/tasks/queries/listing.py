@@ -82,9 +82,7 @@ _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "fai
 _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
 _Batched = Annotated[bool | None, Param("`false`: only tasks that are in no batch. `true`: only tasks of batches.")]
 _Description = Annotated[str | None, Param("Only tasks whose description contains this text, in any case.")]
-_Text = Annotated[
-    str | None, Param("Like `description`, but the text may instead be in the URL or path of the source.")
-]
+_Text = Annotated[str | None, Param("Like `description`, but the text may also be in the URL or path of the source.")]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
 
 
