@@ -170,10 +170,12 @@ async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: B
     await tab.click("Test and continue")
     assert "Lies outside its root" in await tab.page.inner_text("[aria-invalid] + .field-error")
     assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/sink/path"
-    tab.complaints.clear()  # the browser notes the refusal
     await tab.fill("/sink/path", "out/by-form")
     await tab.click("Test and continue")
     await tab.wait_for_text("1\t1\ta\n2\t2\tb")
+    # The browser notes the refusal, and that the new folder has no file that names an owner.
+    assert ["status of 422" in complaint for complaint in tab.complaints] == [True, True]
+    tab.complaints.clear()
     await tab.wait_for_text(f"Sink: csv {node.root}/out/by-form")
     await tab.click("Continue")
     await tab.fill("/name", "by-form")

@@ -44,7 +44,7 @@ export async function slowDownBatch({ name, tenant }, mesh) {
   const keys = [...new Set(items.map(({ spec }) => spec.limits?.rate_key ?? ownKey))];
   const [key] = keys;
   if (keys.length === 0) return explain(name, 'All its tasks have ended.');
-  if (keys.length > 1) return explain(name, `Its tasks have several rate keys. Set each in the settings: ${keys.join(', ')}.`);
+  if (keys.length > 1) return explain(name, `Set each of its rate keys in the settings: ${keys.join(', ')}.`);
   if (key !== ownKey) {
     const setting = `rates.${tenant === 'default' ? '' : `${tenant}:`}${key}`;
     if (hasRole('admin') && !mesh.tenant) return setSharedRate(name, key, setting);

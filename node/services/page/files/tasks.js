@@ -114,7 +114,8 @@ const renderActions = (page, { mesh, filter, refresh }) => {
   if ((filter.description || filter.text) && !marked.size) return h('p.quiet', null, 'Mark the tasks that you want to change.');
   const all = page.next ? 'All that match:' : `All ${number(page.items.length)}:`;
   const markedTasks = page.items.filter(({ id }) => marked.has(id));
-  const apply = (action) => (marked.size ? controlMarked(action, markedTasks) : applyToMatching(action, filter, mesh));
+  const apply = (action) =>
+    (marked.size ? controlMarked(action, markedTasks) : applyToMatching(action, filter, mesh));
   const unmark = () => {
     marked.clear();
     refresh();
