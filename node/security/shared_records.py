@@ -94,7 +94,7 @@ class SharedRecords(Generic[R]):
         """By key, the records that have arrived with fields which this version does not know."""
         self._next_expiry = math.inf
         """No record is forgotten before this Unix time."""
-        self._saved = (self._records, self._extended)
+        self._saved: tuple[Mapping[bytes, object], ...] = ({}, {})
         """What the file holds. A change replaces these mappings, and never alters them."""
 
     @classmethod
