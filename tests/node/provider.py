@@ -1,14 +1,17 @@
-"""An OpenID Connect provider on loopback. It signs everybody in at once, and is strict about the client."""
+"""OpenID Connect providers on loopback: a real one, and a fake that signs everybody in and is strict about clients."""
 
 import base64
 import hashlib
 import secrets
+import socket
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import jwt
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from cryptography.hazmat.primitives.asymmetric import rsa
@@ -18,6 +21,8 @@ from yarl import URL
 
 from collect_node import AsyncClient
 from tests.node.running import RunningNode
+from tests.support.ports import reserve_ports
+from tests.support.servers import ROOT, find_program, run_server
 
 KEY = rsa.generate_private_key(65537, 2048)
 RULES = [
@@ -103,3 +108,16 @@ async def serve_provider(node: RunningNode) -> AsyncIterator[FakeOidcProvider]:
             yield fake_provider
         finally:
             await client.request("DELETE", "/v1/config/access.oidc", dict)
+
+
+@contextmanager
+def run_real_provider(folder: Path, redirect_uri: str) -> Iterator[str]:
+    """Run npm's oidc-provider, and yield its URL."""
+    packages = ROOT / ".node-servers"
+    if not (packages / "node_modules" / "oidc-provider").is_dir():
+        pytest.skip("oidc-provider is not installed; run `make servers-npm`")
+    port = reserve_ports(1)
+    script = Path(__file__).with_name("oidc_provider.mjs")
+    command = [find_program("node"), str(script), str(packages), str(port), redirect_uri]
+    with run_server(command, folder, lambda: socket.create_connection(("127.0.0.1", port)).close()):
+        yield f"http://127.0.0.1:{port}"

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import re
-import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -18,10 +17,9 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client.tokens import get_login_file
 from node.commands.cli.app import run_command
 from node.commands.terminal.failures import FAILED, OK
-from tests.node.provider import RULES, FakeOidcProvider, serve_provider
+from tests.node.provider import RULES, FakeOidcProvider, run_real_provider, serve_provider
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.ports import reserve_ports
-from tests.support.servers import ROOT, find_program, run_server
 from tests.support.waiting import HANG_TIMEOUT
 
 Capture = pytest.CaptureFixture[str]
@@ -158,14 +156,9 @@ async def test_user_info_counts_only_for_the_person_of_the_id_token(
 @pytest.fixture
 def real_provider(tmp_path: Path) -> Iterator[tuple[str, int]]:
     """npm's oidc-provider: its URL, and the port to which it sends browsers back."""
-    packages = ROOT / ".node-servers"
-    if not (packages / "node_modules" / "oidc-provider").is_dir():
-        pytest.skip("oidc-provider is not installed; run `make servers-npm`")
-    port = reserve_ports(2)
-    script = Path(__file__).with_name("oidc_provider.mjs")
-    command = [find_program("node"), str(script), str(packages), str(port), f"http://127.0.0.1:{port + 1}/"]
-    with run_server(command, tmp_path, lambda: socket.create_connection(("127.0.0.1", port)).close()):
-        yield f"http://127.0.0.1:{port}", port + 1
+    port = reserve_ports(1)
+    with run_real_provider(tmp_path, f"http://127.0.0.1:{port}/") as issuer:
+        yield issuer, port
 
 
 async def fill_in_forms(url: str, user: str) -> None:
