@@ -14,8 +14,8 @@ import msgspec
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Concern, DrainProgress, HealthState, MeshHealth
 from gossip.identity import NodeId
-from gossip.member import MemberState, negotiate_protocol
-from node.base.clock import read_wall_ms
+from gossip.member import Member, MemberState, negotiate_protocol
+from node.base.clock import read_boottime, read_wall_ms
 from node.base.error_summary import normalize_error
 from node.base.logs import get_logger
 from node.core.machine import Core
@@ -28,7 +28,7 @@ from state.replication.copies import MissingCopies
 
 SUMMARIES = {"good": "all nodes work", "impaired": "tasks run, but {}", "failing": "some tasks cannot continue: {}"}
 FORGET_AFTER_MS = 60_000
-"""A concern that reappears after this long counts as new."""
+"""A concern that nobody has looked at for this long counts as new."""
 log = get_logger(__name__)
 
 
@@ -53,16 +53,27 @@ class HealthReport:
     def assess_health(self, answers: Mapping[NodeId, NodeStatus | None]) -> MeshHealth:
         """Judge the mesh. `answers`: the status of each node that was asked; None if it did not answer."""
         concerns = [*self._gather_warnings(answers), *self.list_shared_concerns(answers)]
+        if answers.keys() >= set(self._core.ownership.get_live_nodes()):
+            self._forget_ended_concerns(concerns)
         self._set_concern_start_times(concerns)
         return judge_health([*concerns, *self.list_task_concerns(None)])
 
     def list_task_concerns(self, tenant: str | None) -> list[Concern]:
         return [concern for service in self._host.services for concern in service.list_concerns(tenant)]
 
+    def _forget_ended_concerns(self, current: list[Concern]) -> None:
+        ids = {concern.id for concern in current}
+        self._seen = {key: seen for key, seen in self._seen.items() if key in ids}
+
     def _set_concern_start_times(self, concerns: list[Concern]) -> None:
+        """Date a death or a departure as gossip does, and any other concern by when it was first seen."""
+        members = self._core.ownership.members
+        by_concern = {f"{member.state.name.lower()} {node}": member for node, member in members.items()}
         now = read_wall_ms()
         self._seen = {key: seen for key, seen in self._seen.items() if now - seen[1] < FORGET_AFTER_MS}
         for concern in concerns:
+            if concern.id in by_concern:
+                concern.since = format_state_time(by_concern[concern.id])
             first = self._seen.get(concern.id, (now, now))[0]
             self._seen[concern.id] = first, now
             concern.since = concern.since or format_timestamp(first)
@@ -181,6 +192,12 @@ def judge_health(concerns: list[Concern]) -> MeshHealth:
         summary=SUMMARIES[state].format(f"{number} your attention"),
         concerns=sorted(concerns, key=lambda concern: not concern.failing),
     )
+
+
+def format_state_time(member: Member) -> str:
+    """Return when a member got its state, to the second."""
+    seconds = read_wall_ms() / 1000 - (read_boottime() - member.since)
+    return format_timestamp(int(seconds) * 1000)
 
 
 def format_concern(concern: Concern) -> str:

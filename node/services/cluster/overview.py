@@ -27,12 +27,12 @@ from collect_node.schema.cluster import (
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.base.calls import Call, ListConcerns, ListLaggingTasks, handles
-from node.base.clock import read_boottime, read_wall_ms
+from node.base.clock import read_wall_ms
 from node.base.problems import build_not_found, build_refusal
 from node.core.task_view import format_timestamp
 from node.runtime.colours import assign_colours
 from node.service import ServiceHost
-from node.services.cluster.health import HealthReport, NodeStatus, format_concern
+from node.services.cluster.health import HealthReport, NodeStatus, format_concern, format_state_time
 from node.services.cluster.regions import RegionView
 
 RATE_WINDOW = 5.0
@@ -244,8 +244,7 @@ class ClusterOverview:
         is_live_peer = member.state is MemberState.ALIVE and member.id != self.core.me
         if is_live_peer and member.since <= self._host.health.synced_at:
             return None
-        seconds = read_wall_ms() / 1000 - (read_boottime() - member.since)
-        return format_timestamp(int(seconds) * 1000)
+        return format_state_time(member)
 
     def find_node(self, ref: str, *, also: Collection[NodeId] = ()) -> NodeId:
         """Find the member with this id, unique id prefix or name. `also`: departed members that a name may also match.

@@ -11,6 +11,7 @@ from node.base.calls import find_handlers
 from node.core.protocol.jobs import Job, JobCounts, JobKey, ProgressReport
 from node.services.cluster import health
 from node.services.cluster.overview import ClusterOverview, sum_record_rates
+from state.replication.copies import MissingCopies
 from tests.node.core.harness import CoreHarness, make_member
 from tests.node.host import open_host
 from tests.node.wire import FakeRpcNetwork
@@ -61,13 +62,13 @@ async def test_live_nodes_with_one_name_are_a_warning(tmp_path: Path) -> None:
 async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     harness, now = CoreHarness("a"), 1_700_000_000_000
     monkeypatch.setattr(health, "read_wall_ms", lambda: now)
-    harness.set_members(make_member("a"), make_member("b", state=MemberState.DEAD))
+    harness.set_members(make_member("a"), make_member("b", ready=False))
     async with open_host(harness, tmp_path) as host:
         view = ClusterOverview(host, no_drain)
+        answers = {NodeId(name): health.NodeStatus(MissingCopies(0, {}, {})) for name in "ab"}
 
         def since() -> str | None:
-            (concern,) = [each for each in view.report.assess_health({}).concerns if each.id == "dead b"]
-            assert concern.remedy.endswith("`collect cluster drain b --forget`")
+            (concern,) = [each for each in view.report.assess_health(answers).concerns if each.id == "unready b"]
             return concern.since
 
         began = since()
@@ -75,6 +76,28 @@ async def test_a_concern_lasts_from_when_it_was_first_seen(tmp_path: Path, monke
         assert since() == began
         now += 2 * health.FORGET_AFTER_MS
         assert since() != began, "nobody saw it meanwhile"
+
+        began = since()
+        for is_ready in (True, False):
+            now += 1000
+            harness.set_members(make_member("a"), make_member("b", ready=is_ready))
+            view.report.assess_health(answers)
+        assert since() != began, "it was over meanwhile"
+
+
+async def test_a_node_that_dies_again_is_dead_since_then(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = CoreHarness("a")
+    monkeypatch.setattr(health, "read_wall_ms", lambda: 60_000)
+    monkeypatch.setattr(health, "read_boottime", lambda: 60.0)
+    async with open_host(harness, tmp_path) as host:
+        view = ClusterOverview(host, no_drain)
+        for second in (10, 40):
+            harness.set_members(make_member("a"), make_member("b"))
+            dead = msgspec.structs.replace(make_member("b", state=MemberState.DEAD), since=float(second))
+            harness.set_members(make_member("a"), dead)
+            (concern,) = [each for each in view.report.assess_health({}).concerns if each.id == "dead b"]
+            assert concern.since == view.describe_node(dead.id, None).since == f"1970-01-01T00:00:{second}.000Z"
+            assert concern.remedy.endswith("`collect cluster drain b --forget`")
 
 
 async def test_slots_without_a_node_are_a_failure(tmp_path: Path) -> None:
