@@ -101,7 +101,10 @@ class NewAlert(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class NewSilence(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """A request to silence the alerts that match all given fields. `alert` is an id, `tasks` a name or pattern."""
+    """A request to silence the alerts that match all given fields.
+
+    `alert` is an id. `tasks` is a name or a pattern, or several that are separated by commas.
+    """
 
     expires: Lifetime = 7200.0
     alert: ShortText | None = None

@@ -1,5 +1,6 @@
 """/v1/alerts: current problems. /v1/silences: mute alerts for a while."""
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -13,7 +14,8 @@ from node.api.route import delete, get, post
 from node.base.problems import build_not_found, build_refusal
 from node.services.alerts.lifecycle import mark_alert_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
-from node.services.alerts.symptoms import hash_to_id
+from node.services.alerts.symptoms import hash_to_id, split_patterns
+from node.spec.problems import SpecProblems
 
 MANUAL = "manual"
 MAX_PER_TENANT = 200
@@ -25,6 +27,7 @@ class AlertRoutes:
     tag = "alerts"
 
     store: AlertStore
+    list_outdated_nodes: Callable[[], Sequence[str]]
 
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
@@ -119,12 +122,26 @@ class AlertRoutes:
             alert=body.alert and self._find_alert(body.alert, caller).id,
             rule=body.rule,
             tenant=tenant,
-            tasks=body.tasks,
+            tasks=body.tasks and self._normalize_patterns(body.tasks),
             reason=body.reason,
         )
         await self.store.silences.put({silence.id: silence}, longer=body.expires + 1)
         record_change(request, None, silence)
         return silence
+
+    def _normalize_patterns(self, text: str) -> str:
+        """Remove the spaces around names. Raises Refused 422 if there is none, or if a member cannot read a list."""
+        patterns = split_patterns(text)
+        problems = SpecProblems()
+        if not patterns:
+            problems.add(
+                "/tasks", "names no task or site", value=text, remedy="give a name, or a pattern such as shop-*"
+            )
+        if len(patterns) > 1 and (outdated := self.list_outdated_nodes()):
+            remedy = f"silence one name at a time, or upgrade {', '.join(sorted(outdated))}"
+            problems.add("/tasks", "a list of names needs this version on all nodes", remedy=remedy)
+        problems.refuse_if_invalid("the silence")
+        return ", ".join(patterns)
 
     @delete("/v1/silences/{silence}", role="operator", scope="tenant", problems=(404, 503), destroys=False)
     async def end_silence(self, silence: str, caller: Caller) -> Silence:

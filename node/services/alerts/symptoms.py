@@ -193,7 +193,7 @@ def _apply_rules(task: LiveTask, rules: Mapping[str, AlertRule], now_ms: int) ->
     """Report each of the user's rules whose limit a recurring task exceeds."""
     name = task.submission.name or str(task.id)
     for title, rule in rules.items():
-        applies = task.recurring and rule.tenant in (None, task.tenant) and fnmatchcase(name, rule.tasks)
+        applies = task.recurring and rule.tenant in (None, task.tenant) and matches_name(name, rule.tasks)
         value = _measure_metric(task, rule.metric, now_ms) if applies else None
         if value is None:
             continue
@@ -322,7 +322,17 @@ def _build_symptom_group(name: str, members: list[Symptom], silences: Sequence[S
 
 
 def _is_muted(symptom: Symptom, patterns: Sequence[str]) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in patterns for name in (symptom.example.name, symptom.alias))
+    return any(matches_name(name, pattern) for pattern in patterns for name in (symptom.example.name, symptom.alias))
+
+
+def split_patterns(text: str) -> list[str]:
+    """Split names and patterns that are separated by commas, such as "orders, shop-*"."""
+    return list(filter(None, map(str.strip, text.split(","))))
+
+
+def matches_name(name: str, patterns: str) -> bool:
+    """Check whether the `tasks` of a silence or a rule select the task or site of this name."""
+    return any(fnmatchcase(name, pattern) for pattern in split_patterns(patterns))
 
 
 def merge_symptom_groups(groups: Iterable[AlertGroup]) -> dict[str, AlertGroup]:

@@ -142,7 +142,7 @@ def create_silence(
     Args:
         rule: Only this rule: failed, quarantined, blocked, stalled, outage, dead_letters, late, anomaly, health,
             plugin, manual, site_offline or another rule for sites, or a rule of your own.
-        tasks: Only tasks or sites with this name; * stands for any text.
+        tasks: Only tasks or sites with this name; * stands for any text. Separate several by commas.
         tenant: Only this tenant.
         everything: All alerts.
         reason: Why, for your colleagues.

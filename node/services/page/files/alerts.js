@@ -1,10 +1,11 @@
 // Alerts: what is wrong, who was told, and what is silenced.
 
-import { asked, button, normalButton, say } from './act.js';
+import { button, normalButton, openDialog, say } from './act.js';
 import { get, post, remove } from './api.js';
 import { h } from './dom.js';
+import { drawField } from './form.js';
 import {
-  card, emptyState, formatError, lasting, nameHost, number, pageTitle, prose, state, table, when,
+  card, count, emptyState, formatError, lasting, nameHost, number, pageTitle, prose, state, table, when,
 } from './show.js';
 
 const OPERATOR = { role: 'operator' };
@@ -21,14 +22,43 @@ export const renderAlertHeadline = (alert) => {
 
 const endSilence = ({ id }) => remove(`/v1/silences/${id}`);
 
-const startSilence = async (alert) => {
-  const tasksField = ['tasks', 'Tasks or sites, such as shop-*. Leave it empty for all alerts.', ''];
-  const fields = [['expires', 'For how long', '2h'], ...(alert ? [] : [tasksField]), ['reason', 'Why', '']];
-  const submit = async (given) => {
-    const silence = await post('/v1/silences', { ...given, alert: alert?.id });
-    say(`Silenced for ${given.expires}.`, { undo: { label: 'Undo', work: () => endSilence(silence) } });
+const compilePattern = (pattern) =>
+  new RegExp(`^${pattern.replace(/[^\w*?]/g, '\\$&').replaceAll('*', '.*').replaceAll('?', '.')}$`);
+
+/** Say how many open alerts a silence for these names and patterns matches. An alert lists only some of its tasks. */
+const describeMatches = (text, open) => {
+  const patterns = text.split(',').map((pattern) => pattern.trim()).filter(Boolean).map(compilePattern);
+  const isNamed = ({ task, site }) => task || site;
+  const isMatch = (example) => isNamed(example) && patterns.some((pattern) => pattern.test(example.name));
+  const matching = open.filter(({ examples }) => !text.trim() || examples.some(isMatch));
+  const unsure = open.filter((alert) =>
+    !matching.includes(alert) && alert.count > alert.examples.length && alert.examples.some(isNamed));
+  const more = unsure.length ? ` ${number(unsure.length)} more may match, by tasks that are not listed.` : '';
+  return `This matches ${number(matching.length)} of ${count(open.length, 'open alert')}.${more}`;
+};
+
+const drawTasksField = (open) => {
+  const matches = h('p', { role: 'status' }, describeMatches('', open));
+  const oninput = ({ target }) => matches.replaceChildren(describeMatches(target.value, open));
+  const help = 'Names or patterns, separated by commas, such as `orders, shop-*`. Leave it empty for all alerts.';
+  return [drawField('Tasks or sites', h('input', { name: 'tasks', oninput }), help), matches];
+};
+
+/** Silence one alert, or without `alert` those that the user names. `open`: all open alerts. */
+const startSilence = ({ alert, open }) => {
+  const fields = [
+    drawField('For how long', h('input', { name: 'expires', value: '2h', required: true })),
+    !alert && drawTasksField(open),
+    drawField('Why', h('input', { name: 'reason' })),
+  ];
+  const submit = async (form) => {
+    const read = (name) => form.get(name)?.trim() || null;
+    const body = { alert: alert?.id, expires: read('expires'), tasks: read('tasks'), reason: read('reason') };
+    const silence = await post('/v1/silences', body);
+    say(`Silenced for ${body.expires}.`, { undo: { label: 'Undo', work: () => endSilence(silence) } });
   };
-  await asked(alert ? 'Silence this alert' : 'Send no messages for a while', 'Silence it', fields, submit);
+  const buttons = { yes: 'Silence it', no: 'Go back', submit, refused: 'Nothing was silenced' };
+  return openDialog(alert ? 'Silence this alert' : 'Send no messages for a while', fields, buttons);
 };
 
 const renderExamples = ({ examples, count: total, rule }) => {
@@ -54,7 +84,7 @@ const renderAlert = (alert) => {
       Object.entries(alert.deliveries).map(renderDelivery)),
     h('span.actions', null,
       !alert.acknowledged_by && button('Acknowledge', makeOrder('acknowledge'), OPERATOR),
-      !alert.silenced && button('Silence', () => startSilence(alert), OPERATOR),
+      !alert.silenced && button('Silence', () => startSilence({ alert }), OPERATOR),
       alert.rule === 'manual' && button('Resolve', makeOrder('resolve'), OPERATOR)));
 };
 
@@ -120,7 +150,7 @@ export const alerts = async ({ mesh }) => {
   const noAlerts = emptyState('alerts', 'No alert is open', 'Failed, late and unusual runs appear here by themselves.');
   return [
     pageTitle('Alerts', 'One alert for each cause, however many tasks it affects.',
-      button('Silence for maintenance', () => startSilence(null), OPERATOR)),
+      button('Silence for maintenance', () => startSilence({ open }), OPERATOR)),
     open.length ? card('Open', open.map(renderAlert)) : card(null, noAlerts),
     silences.length > 0 && renderSilences(silences, all),
     setup && h('div.grid', null, renderReceivers(setup), renderRules(setup)),
