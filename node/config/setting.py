@@ -23,6 +23,14 @@ AMOUNT_PARSERS = {"duration": units.parse_duration, "size": units.parse_size, "r
 """The title of a type in `collect_node.schema` -> the parser for its text."""
 
 
+class InvalidField(ValueError):
+    """The `check` of a setting refuses one field of a value. A form shows the message beside that field."""
+
+    def __init__(self, field: str, message: str) -> None:
+        super().__init__(message)
+        self.field = field
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SecretField:
     """A field of a setting that not even admins can read. `sent_to`: the field with the address that receives it."""
@@ -84,6 +92,8 @@ class Setting(Generic[T_co]):
                 _, value = convert_value(self.shape, plain, pointer, problems)
             if len(problems.items) == errors_before and self.check is not None:
                 self.check(value)
+        except InvalidField as error:
+            problems.add(f"{pointer}/{error.field}", str(error))
         except ValueError as error:
             problems.add(pointer, str(error), value=given)
         return cast("T_co", value) if len(problems.items) == errors_before else self.default
@@ -125,12 +135,12 @@ def _drop_secret_grants(_name: str, policy: TenantPolicy, tenant: str) -> Tenant
 
 def _check_tenant_policy(policy: TenantPolicy) -> None:
     if "default" in policy.roots:
-        raise ValueError("roots: 'default' holds the folders of all tenants; declare another root in node.toml")
+        raise InvalidField("roots", "'default' holds the folders of all tenants; declare another root in node.toml")
     for network in policy.networks:
         try:
             ipaddress.ip_network(network)
         except ValueError:
-            raise ValueError(f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16") from None
+            raise InvalidField("networks", f"{network[:64]!r} is not a network; write it as 10.1.0.0/16") from None
 
 
 class TenantPause(msgspec.Struct, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ from collect_node.schema.access import LoginCode, LoginStart, Role
 from collect_node.schema.spec import Name, Seconds
 from node.base.logs import get_logger
 from node.base.problems import Refused, build_refusal
-from node.config.setting import SecretField, Setting
+from node.config.setting import InvalidField, SecretField, Setting
 from node.runtime.settings import MeshSettings
 from node.spec.model import RequestBody
 from node.spec.problems import MASK
@@ -83,9 +83,12 @@ def _require_tls(url: str) -> None:
 
 
 def _check_provider(provider: OidcProvider) -> None:
-    _require_tls(provider.issuer)
+    try:
+        _require_tls(provider.issuer)
+    except ValueError as error:
+        raise InvalidField("issuer", str(error)) from None
     if provider.client_secret == MASK:
-        raise ValueError(f'client_secret: "{MASK}" only keeps a stored secret of the same issuer; enter the secret')
+        raise InvalidField("client_secret", f'"{MASK}" only keeps a stored secret of the same issuer; enter the secret')
 
 
 def _drop_role_rules(_name: str, provider: OidcProvider, tenant: str) -> OidcProvider | None:

@@ -8,13 +8,16 @@ from yarl import URL
 
 from collect_node.schema.alerts import Severity, ShortText
 from collect_node.schema.spec import Name, Seconds
-from node.config.setting import Setting
+from node.config.setting import InvalidField, Setting
 from node.replication_slots import REPLICATION_SLOT_LAG
 from node.spec import units
 from node.spec.credentials import list_url_credentials
 from node.spec.model import RequestBody
 
-SecretName = Annotated[dict[Literal["secret"], str], msgspec.Meta(min_length=1)]
+SecretName = Annotated[
+    dict[Literal["secret"], str],
+    msgspec.Meta(min_length=1, extra_json_schema={"properties": {"secret": {"type": "string"}}}),
+]
 Mailbox = Annotated[str, msgspec.Meta(pattern=r"^[!-~]+@[!-~]+$(?!\n)")]
 
 
@@ -41,24 +44,30 @@ class Receiver(RequestBody, kw_only=True):
     def check(self) -> None:
         """Raise ValueError if a field is missing, or if a credential is given as plain text."""
         if self.password and isinstance(self.password, str):
-            raise ValueError('password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')
+            raise InvalidField(
+                "password", 'password must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}'
+            )
         if self.kind == "email" and not (self.to and self.from_):
-            raise ValueError('an e-mail needs addresses; add from = "a@example.org", to = ["b@example.org"]')
+            raise InvalidField("from" if self.to else "to", "an e-mail needs addresses in both `from` and `to`")
         if self.kind == "email" and self.password and not self.user:
-            raise ValueError("a mail server needs a user for the password; add user")
+            raise InvalidField("user", "a mail server needs a user for the password")
         if not isinstance(self.url, str):  # it is a secret, and is checked when a message is sent
             return
         if self.kind == "apprise" or list_url_credentials(self.url):  # Apprise has tokens in any part of a URL
-            raise ValueError('url must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}')
+            raise InvalidField(
+                "url", 'url must be a secret; run `collect secrets set NAME`, and give {secret = "NAME"}'
+            )
         if self.parse_url(self.url).password:
-            raise ValueError('url holds a password; give user, and password = {secret = "NAME"}')
+            raise InvalidField("url", "the URL holds a password; give it in `password`, and its user in `user`")
 
     def parse_url(self, text: str) -> URL:
         """Raise ValueError if this kind cannot use the URL."""
         url = URL(text)
         scheme = "smtp" if self.kind == "email" else "http"
         if url.scheme not in (scheme, f"{scheme}s") or not url.host:
-            raise ValueError(f"url must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}")
+            raise InvalidField(
+                "url", f"the URL must begin with {scheme}://HOST or {scheme}s://HOST if kind is {self.kind}"
+            )
         return url
 
 
@@ -73,7 +82,7 @@ BOUND_PARSERS: dict[str, Callable[[str | float], float]] = {
 class AlertRule(RequestBody, kw_only=True):
     """A rule that raises an alert when a metric passes a threshold.
 
-    `tasks`: a name, or a pattern with *. `for_`: how long the condition must hold.
+    `tasks`: names or patterns with *, separated by commas. `for_`: how long the condition must hold.
     """
 
     metric: Literal["lag", "records", "bytes", "duration", "errors", "dead_letters", "failed_share", "disk_free"]
@@ -86,10 +95,17 @@ class AlertRule(RequestBody, kw_only=True):
 
     def check(self) -> None:
         if (self.above is None) == (self.below is None):
-            raise ValueError("a rule needs one bound; give either above or below")
+            raise InvalidField("above", "a rule needs one bound; give either above or below")
         if self.metric not in BOUND_PARSERS and isinstance(self._bound, str):
-            raise ValueError(f"{self._bound!r} is not a bound for {self.metric}; give a number without quotes")
-        self.compute_excess(0)
+            raise InvalidField(self._side, f"{self._bound!r} is not a bound for {self.metric}; give a plain number")
+        try:
+            self.compute_excess(0)
+        except ValueError as error:
+            raise InvalidField(self._side, str(error)) from None
+
+    @property
+    def _side(self) -> str:
+        return "above" if self.above is not None else "below"
 
     @property
     def _bound(self) -> str | float:
@@ -102,8 +118,7 @@ class AlertRule(RequestBody, kw_only=True):
 
     @property
     def condition(self) -> str:
-        side = "above" if self.above is not None else "below"
-        return f"{self.metric} is {side} {str(self._bound).removesuffix('.0')}"
+        return f"{self.metric} is {self._side} {str(self._bound).removesuffix('.0')}"
 
 
 def _drop_tenant_value(_name: str, value: Receiver | AlertRule, tenant: str) -> Receiver | AlertRule | None:
