@@ -211,11 +211,9 @@ class SettingService(Service):
         if rules := {key: value for key, value in values.items() if key.startswith("retention.")}:
             await self.host.rpc.call_local(CheckRetentionRules(rules))
         if not change.plan:
+            replaced = self._settings.current
             revision = await self._settings.update(values, who=who, lasts=lasts, if_revision=expected)
-            edits = SettingsView(self.host, admin=False).describe_revision(revision).changes
-            before = {edit.key: edit.before for edit in edits}
-            after = {edit.key: edit.after for edit in edits}
-            record_change(change.request, before, after)
+            record_change(change.request, *SettingsView(self.host, admin=False).describe_for_audit(revision, replaced))
 
         reply = self._add_etag(self._open_view(change.caller).describe_revision(revision))
         if revision.edits and not change.plan:

@@ -1,6 +1,7 @@
 """What a caller sees of the settings and their history."""
 
 import functools
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -14,6 +15,7 @@ from node.security.revisions import UNSET, Revision
 from node.security.setting_history import MAX_HISTORY, SettingConflict
 from node.service import ServiceHost
 from node.spec.problems import MASK
+from node.spec.units import format_duration
 
 UNKNOWN = "This version does not know the key."
 
@@ -69,6 +71,26 @@ class SettingsView:
             changes=[self._describe_change(revision, key) for key in revision.edits],
         )
 
+    def describe_for_audit(
+        self, revision: Revision, replaced: Mapping[str, Revision]
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the values and time limits before and after a revision. `replaced`: key -> the revision before it.
+
+        The audit log keeps only the fields that differ. So a masked or empty value gets a text, or its key is lost.
+        """
+        before: dict[str, Any] = {}
+        after: dict[str, Any] = {}
+        for change in self.describe_revision(revision).changes:
+            key = change.key
+            before[key] = "defaults" if change.before == {} else change.before
+            after[key] = "defaults" if change.after == {} else change.after
+            if change.before == change.after == MASK:
+                after[key] = f"{MASK} (changed)"
+            if key in replaced:
+                before |= _describe_time_limit(key, replaced[key])
+            after |= _describe_time_limit(key, revision)
+        return before, after
+
     def describe_conflict(self, conflict: SettingConflict) -> dict[str, Any]:
         """Describe a conflict as the data of an event."""
 
@@ -120,6 +142,13 @@ def _build_schema(setting: Setting[Any]) -> dict[str, Any]:
 
 def _format_expiry(revision: Revision) -> str | None:
     return format_timestamp(revision.until_ms) if revision.until_ms else None
+
+
+def _describe_time_limit(key: str, revision: Revision) -> dict[str, Any]:
+    if not revision.until_ms:
+        return {}
+    lasts = format_duration(round((revision.until_ms - revision.at_ms) / 1000))
+    return {f"{key} lasts": lasts, f"{key} until": _format_expiry(revision)}
 
 
 def _expand_defaults(default: Any) -> Any:
