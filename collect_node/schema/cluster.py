@@ -302,7 +302,7 @@ class MeshOverview(Cluster, kw_only=True):
     """The mesh and its recent past. `history`: rows per second on all nodes together, oldest first, one value every
     `history_step` seconds.
 
-    - `role`: the role of your token.
+    - `who`, `role`: the name and the role of your token.
     - `problems`: what the latest scan of all tasks has found, by cause. Besides the causes of alerts, it has
       those that raise none: the rules "stopped" (tables), "warning" (of the last run), and "diff" for a requested
       comparison.
@@ -312,6 +312,7 @@ class MeshOverview(Cluster, kw_only=True):
     behind: list[TaskLag] = []
     history: list[float]
     history_step: float
+    who: str | None = None
     role: str | None = None
     problems: list[AlertGroup] = []
     scanned: bool = False

@@ -13,6 +13,7 @@ from collect_node.schema.access import ROLES
 from node.api.connections import CONNECTIONS, ConnectionLimits
 from node.api.context import Caller, get_caller
 from node.api.route import Route
+from node.api.sessions import build_session_end
 from node.base.problems import Refused, build_refusal
 from node.security.access_tokens import AccessTokens, is_token_damaged
 
@@ -32,14 +33,19 @@ class TokenClients:
         """Forget the connection's previous token: a proxy sends the requests of several clients over one connection."""
         self._connected.pop(request.protocol, None)
 
-    def identify_caller(self, request: web.Request, key: bytes) -> Caller | None:
-        """Return the owner of the access token with this hash, or None if it is unknown. Raises Refused 401."""
+    def identify_caller(self, request: web.Request, key: bytes, *, is_browser: bool) -> Caller | None:
+        """Return the owner of the access token with this hash, or None if it is unknown. Raises Refused 401.
+
+        `is_browser`: the request has a session or a code in place of the token.
+        """
         record = self._tokens.get(key)
         if record is None:
             return None
         now = time.time()
         if not record.is_valid(now):
             problem = "was revoked" if record.withdrawn else "has expired"
+            if is_browser:
+                raise build_session_end(f"the access of {record.name} {problem}")
             raise build_refusal(401, "unauthorized", f"the access token {record.name!r} {problem}. {REMEDY}")
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key, request.app[CONNECTIONS]

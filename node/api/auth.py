@@ -21,7 +21,7 @@ from collect_node.schema.access import ROLES
 from node.api.access import TokenClients, explain_unknown_token, require_role, require_scope
 from node.api.context import CALLER, VERIFIER, Caller
 from node.api.route import get_route
-from node.api.sessions import SessionClients, read_session_proof
+from node.api.sessions import HEADER, SessionClients, build_session_end, read_session_proof
 from node.base.clock import read_boottime
 from node.base.data_directory import CannotStart
 from node.base.problems import Refused, build_refusal
@@ -126,12 +126,12 @@ class ApiToken:
         request[VERIFIER] = verifier = await self._find_verifier(request, scheme.lower(), given)
         if hmac.compare_digest(verifier, self._verifier):
             return OWNER
-        if (caller := self._bearers.identify_caller(request, verifier)) is not None:
+        is_browser = scheme.lower() != "bearer"
+        if (caller := self._bearers.identify_caller(request, verifier, is_browser=is_browser)) is not None:
             return caller
 
-        if scheme.lower() != "bearer":
-            detail = "this node does not accept the token with which you signed in: sign in again"
-            raise build_refusal(401, "session-ended", detail)
+        if is_browser:
+            raise build_session_end("this node does not accept the token with which you signed in")
         detail = explain_unknown_token(given) if given.startswith(PREFIX) else _NO_CREDENTIALS
         raise build_refusal(401, "unauthorized", detail)
 
@@ -144,6 +144,8 @@ class ApiToken:
         # Any other scheme is meant for a proxy in front of the node, such as its Basic authentication.
         if (proof := read_session_proof(request)) is not None:
             return await self._browsers.check_session(request, proof)
+        if request.headers.get(HEADER):
+            raise build_session_end("the browser has dropped its cookie, for example because it was closed")
         raise build_refusal(401, "unauthorized", _NO_CREDENTIALS)
 
     def _log_wrong_token(self, request: web.Request) -> None:

@@ -143,17 +143,22 @@ class SessionClients:
     async def check_session(self, request: web.Request, proof: SessionProof) -> bytes:
         """Return the verifier of the token of the request's session. Raises Refused 401, 503."""
         verifier = await self._fetch_verifier(proof.issuer, RenewSession(proof.digest))
+        if verifier is None and self._is_gone(proof.issuer):
+            raise build_session_end("the node that signed you in was stopped, or cannot be reached")
         if verifier is None:
-            detail = "your session has ended, or the node that signed you in was stopped: sign in again"
-            raise build_refusal(401, "session-ended", detail)
+            idle = f"it was not used for {SESSION_TTL / 3600:.0f} hours"
+            raise build_session_end(f"{idle}, you have signed out, or the node that signed you in was restarted")
         if request.method == "GET":
             self._reading[request.protocol] = request, proof
         return verifier
 
     async def _fetch_verifier(self, issuer: NodeId, call: Call[bytes | None]) -> bytes | None:
-        if issuer != self._rpc.me and issuer not in self._get_live_nodes():
+        if self._is_gone(issuer):
             return None
         return await ask_issuer(self._rpc, issuer, call)
+
+    def _is_gone(self, issuer: NodeId) -> bool:
+        return issuer != self._rpc.me and issuer not in self._get_live_nodes()
 
     async def disconnect_ended_sessions_forever(self) -> None:
         """End the streams of sessions that have ended, for as long as the node runs."""
@@ -189,6 +194,17 @@ async def ask_issuer(rpc: Rpc, issuer: NodeId, call: Call[T]) -> T:
     except (NoAnswer, Refused):
         detail = "the node that signed you in does not answer: try again in a few seconds"
         raise build_refusal(503, "issuer-unreachable", detail, retry_after=1) from None
+
+
+def build_session_end(reason: str) -> Refused:
+    """Build the refusal whose text the sign-in form shows."""
+    return build_refusal(401, "session-ended", f"your session has ended: {reason}. Sign in again")
+
+
+def is_signed_out_page(request: web.Request, response: web.StreamResponse) -> bool:
+    """Check whether the web page has only learned that it must show the sign-in form. It has tried no token or code."""
+    scheme = request.headers.get("Authorization", "").partition(" ")[0].lower()
+    return response.status == 401 and HEADER in request.headers and scheme not in ("bearer", "code")
 
 
 def read_session_proof(request: web.Request) -> SessionProof | None:

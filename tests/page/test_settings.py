@@ -37,7 +37,8 @@ async def test_an_admin_signs_in_and_changes_a_setting(tmp_path: Path) -> None:
             await tab.take_picture("setting-light")
             await tab.check_accessibility()
             await tab.click("Save")
-            await tab.wait_for_text("oidc.boss@example.com")
+            await tab.wait_for_text("Shards per node: Not set → 3, until")
+            await tab.page.locator('[data-key="limits.concurrency"]').get_by_text("oidc.boss@example.com").wait_for()
             assert node.app.core.executor.concurrency == 3
             await tab.visit("#/")
             await tab.wait_for_text("has set Shards per node to 3. That ends in")

@@ -20,6 +20,7 @@ from collect_node.schema.access import AuditEntry
 from collect_node.schema.sites import SITE_PATH
 from node.api.context import CALLER, CHANGE
 from node.api.route import get_route
+from node.api.sessions import is_signed_out_page
 from node.base.calls import Call, RecordAuditEntry, handles
 from node.base.clock import read_boottime, read_wall_ms
 from node.base.logs import get_logger
@@ -113,6 +114,8 @@ class AuditJournal:
 
     def record_request(self, request: web.Request, response: web.StreamResponse) -> None:
         if request.method in READ_METHODS and response.status not in REFUSED_STATUSES:
+            return
+        if request.method in READ_METHODS and is_signed_out_page(request, response):
             return
         if request.path.startswith(SITE_PATH):  # sites report all the time; their enrollment has an entry of its own
             return

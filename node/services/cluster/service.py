@@ -113,6 +113,7 @@ class ClusterService(Service):
             reading, mesh.fetch_lagging_tasks(caller.tenant), self._fetch_scan(caller)
         )
         overview.behind = lagging
+        overview.who = caller.name
         overview.role = caller.role
         overview.scanned = is_scanned and overview.complete
         overview.problems = scan.problems

@@ -5,7 +5,7 @@ import { Problem, get, setRole } from './api.js';
 import { h, patch, waitForClick } from './dom.js';
 import { pressed } from './keys.js';
 import { holdBack } from './leaving.js';
-import { finishLogin, renderSignIn, signInWithCode } from './login.js';
+import { finishLogin, noteSessionEnd, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
 import { chooseNodeState } from './regions.js';
 import { card, emptyState, prose } from './show.js';
@@ -80,8 +80,9 @@ const showOutage = (message) => {
 
 const renderProblem = (error) => {
   if (error.status === 401) {
+    noteSessionEnd(error, mesh !== null);
     mesh = null;
-    return renderSignIn(refresh, error.type.endsWith('session-ended') ? error.message : '');
+    return renderSignIn(refresh);
   }
   if (error.status === 404) return renderNotFound(error.message);
   return [h('section.notice.bad', { role: 'alert' }, prose(error.message))];

@@ -1,9 +1,10 @@
 // The navigation, which is a sidebar on a wide screen and a header on a phone.
 
 import { attempt } from './act.js';
-import { hasRole, signOut } from './api.js';
+import { hasRole } from './api.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
+import { leave } from './login.js';
 import { judgeAll } from './verdict.js';
 
 const LINKS = [
@@ -16,7 +17,7 @@ const LINKS = [
   { page: 'sites', title: 'Sites', symbol: 'sites', isShown: (mesh) => mesh.sites > 0 },
   { page: 'conflicts', title: 'Conflicts', symbol: 'warning', isShown: (mesh) => mesh.conflict_count > 0 },
   { page: 'alerts', title: 'Alerts', symbol: 'alerts' },
-  { page: 'settings', title: 'Settings', symbol: 'settings', isShown: (mesh) => !mesh.tenant },
+  { page: 'settings', title: 'Settings', symbol: 'settings', isShown: (mesh) => !mesh.tenant || hasRole('admin') },
   { href: '/docs', title: 'API', symbol: 'api' },
 ];
 
@@ -42,7 +43,8 @@ export const renderNavigation = (page, mesh) => {
     renderHealth(mesh),
     hasRole('operator') && h('a.button.primary', { href: '#/new' }, icon('plus'), 'New task'),
     h('nav', { 'aria-label': 'Pages' }, links.map((link) => renderLink(link, page))),
-    h('button.plain', { onclick: () => attempt(signOut) }, icon('sign-out'), h('span', null, 'Sign out')),
+    mesh.who && h('p.note.who', null, 'Signed in as ', h('strong', null, mesh.who), ` (${mesh.role})`),
+    h('button.plain', { onclick: () => attempt(leave) }, icon('sign-out'), h('span', null, 'Sign out')),
   ];
 };
 
