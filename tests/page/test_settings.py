@@ -67,6 +67,7 @@ async def add_rule(tab: BrowserTab) -> None:
     await tab.page.get_by_label("Metric").select_option(label="lag")
     await tab.click("Save")
     await tab.wait_for_text("The setting was not changed")
+    assert await tab.page.get_attribute("[aria-invalid]", "data-pointer") == "/value/above"
     await tab.page.get_by_label("Above").fill("2h")
     await tab.click("Save")
     await tab.wait_for_text("Alert rule “stale”")

@@ -2,13 +2,14 @@
 
 import { button, openDialog, say, sayWarnings } from './act.js';
 import { renderAudit, renderBackup, renderTenants, renderTokens } from './admin.js';
-import { Problem, ask, get, post } from './api.js';
+import { Problem, get, post } from './api.js';
 import { h } from './dom.js';
 import { drawField, drawFields } from './form.js';
 import { formatLabel } from './labels.js';
-import { drawProblem } from './refusals.js';
-import { storeSecrets } from './secrets.js';
-import { card, count, emptyState, pageTitle, prose, table, tabs, when } from './show.js';
+import { drawReceiverUrl } from './receiver-url.js';
+import { isCredentialName } from './secrets.js';
+import { countSecondsLeft, sendIfRevision, undoRevision, writeSetting } from './setting-changes.js';
+import { card, count, duration, emptyState, localTime, pageTitle, prose, table, tabs, when } from './show.js';
 
 /** Title -> the first words of its keys. Other keys come last. */
 const SECTIONS = {
@@ -24,6 +25,9 @@ const UNITS = {
   size: [[2 ** 30, 'GiB'], [2 ** 20, 'MiB'], [1e9, 'GB'], [1e6, 'MB'], [2 ** 10, 'KiB'], [1, 'byte', 'B']],
 };
 const ADMIN = { kind: 'small', role: 'admin' };
+const MEMBER_NAME = /^[\w.:@-]{1,128}$/; // `WILDCARD_PART` of node/config/setting.py
+
+const formatShortTime = (instant) => localTime(instant).textContent;
 
 const isFamily = ({ key }) => key.endsWith('*');
 
@@ -82,54 +86,96 @@ const describeChange = (all, { key, before, after }) => {
 
 const hasMaskedSecret = (value) => Object.values(value ?? {}).includes('***');
 
-const changeSetting = async (all, key, value, expires = null) => {
-  const body = JSON.stringify({ changes: { [key]: value }, expires });
-  const revision = await ask('PATCH', '/v1/config', body);
-  sayWarnings(revision);
-  const [change] = revision.changes;
-  if (!change) return say('Nothing was changed.');
-  // The page never sees a secret, so only a rollback can bring back one that was replaced.
-  if (hasMaskedSecret(change.before) && !hasMaskedSecret(value)) return say(describeChange(all, change));
-  const undo = { label: 'Undo', work: () => changeSetting(all, key, change.before) };
-  return say(describeChange(all, change), { undo });
+/** Only `collect tenant delete` removes a tenant, since it also removes what the tenant owns. */
+const isTenant = ({ key }) => key.startsWith('tenants.') && key !== 'tenants.default';
+
+const describeRevision = (all, { changes: [change], until }) => {
+  if (!change) return 'Nothing was changed.';
+  return describeChange(all, change) + (until ? `, until ${formatShortTime(until)}` : '');
 };
 
-/** Draw the fields of a setting. They write into `draft.value`. */
-const drawValueFields = ({ schema, value }, draft) => {
+const canUndo = (setting, { before, after }) => {
+  // The page never sees a secret, so only a rollback can bring back one that was replaced.
+  const losesSecret = hasMaskedSecret(before) && (!hasMaskedSecret(after) || Boolean(setting.until));
+  return !losesSecret && !(isTenant(setting) && before === null);
+};
+
+const changeSetting = async (all, setting, value, expires) => {
+  const report = (revision, undo) => {
+    sayWarnings(revision);
+    say(describeRevision(all, revision), { undo });
+  };
+  const revision = await writeSetting(setting, value, expires);
+  const [change] = revision.changes;
+  const undo = { label: 'Undo', work: async () => report(await undoRevision(setting, revision)) };
+  report(revision, change && canUndo(setting, { before: change.before, after: value }) && undo);
+};
+
+/** Draw the fields of a setting. They write into `draft.value`. `hidden`: the fields that are drawn elsewhere. */
+const drawValueFields = ({ schema }, draft, hidden) => {
   const definitions = schema.$defs ?? {};
   const resolved = resolveSchema(schema, definitions);
-  if (value !== null) draft.value = toTypedValue(value, schema, definitions);
   if (!resolved.properties) {
     return drawFields({ properties: { value: schema }, required: ['value'] }, draft, { definitions });
   }
   draft.value ??= {};
-  return drawFields(resolved, draft.value, { definitions, first: Object.keys(resolved.properties).slice(0, 4) });
+  const first = Object.keys(resolved.properties).slice(0, 4);
+  const fields = drawFields(resolved, draft.value, { pointer: '/value', definitions, first, hidden });
+  for (const input of fields.querySelectorAll('input[data-pointer]')) {
+    if (isCredentialName(input.dataset.pointer.split('/').pop())) input.type = 'password';
+  }
+  return fields;
 };
 
-/** The pointer of an error begins with the key of the setting, which the title of the dialog already names. */
-const removeKey = (item) => ({ ...item, pointer: item.pointer?.replace(/^\/[^/]*/, '') });
+/** Draw the field for the time limit. `read` returns it, and keeps the end of a temporary value unless it is edited. */
+const drawTimeLimit = ({ until }) => {
+  const left = until ? `${Math.ceil(countSecondsLeft(until) / 60)}m` : '';
+  const input = h('input', { name: 'expires', value: left });
+  const help = until
+    ? `This value ends on ${formatShortTime(until)}. Empty the field to make it permanent.`
+    : 'For a temporary change, enter a time such as 10m.';
+  const read = () =>
+    (until && input.value === left ? Math.max(1, countSecondsLeft(until)) : input.value.trim() || null);
+  return { field: drawField('Undo after', input, help), read };
+};
 
-const editSetting = async (all, setting) => {
-  const draft = {};
+/** The node's pointers begin with the key of the setting, and those of the fields with `/value`. */
+const pointAtField = (item, key, hasFields) => {
+  const [, first, ...rest] = (item.pointer ?? '').split('/');
+  if (first !== key) return item;
+  return { ...item, pointer: hasFields && !rest.length ? '' : ['/value', ...rest].join('/') };
+};
+
+const nameNewMember = (family, name) => {
+  if (MEMBER_NAME.test(name)) return { key: family.key.slice(0, -1) + name, isNew: true };
+  throw new Problem({ errors: [{ pointer: '/member', message: 'Use only letters, digits and . _ : @ -' }] });
+};
+
+const editSetting = (all, setting) => {
+  const { key, schema, value } = setting;
+  const draft = value === null ? {} : { value: toTypedValue(value, schema, schema.$defs ?? {}) };
+  const url = key.startsWith('alerts.receivers.') && drawReceiverUrl(draft.value ??= {});
+  const limit = drawTimeLimit(setting);
   const fields = [
     h('p.quiet', null, prose(setting.about)),
     isFamily(setting) && drawField('Name', h('input', { name: 'member', required: true })),
-    drawValueFields(setting, draft),
-    drawField('Undo after', h('input', { name: 'expires' }), 'For a temporary change, enter a time such as 10m.'),
+    url && url.field,
+    drawValueFields(setting, draft, url ? ['url'] : []),
+    key !== 'tenants.*' && limit.field,
   ];
-  const save = async (refusal) => {
-    const form = await openDialog(formatTitle(all, setting.key), [refusal, fields], { yes: 'Save', no: 'Discard' });
-    if (!form) return;
+  const submit = async (form) => {
+    const seen = isFamily(setting) ? nameNewMember(setting, form.get('member').trim()) : setting;
+    if (url) url.commit();
     try {
-      await storeSecrets(draft);
-      const key = setting.key.replace('*', () => form.get('member').trim());
-      await changeSetting(all, key, draft.value, form.get('expires').trim() || null);
+      await changeSetting(all, seen, draft.value, limit.read());
     } catch (error) {
-      if (!(error instanceof Problem)) throw error;
-      await save(drawProblem({ message: error.message, errors: error.errors.map(removeKey) }, 'The setting was not changed'));
+      const hasFields = Boolean(resolveSchema(schema, schema.$defs).properties);
+      if (error instanceof Problem) error.errors = error.errors.map((item) => pointAtField(item, seen.key, hasFields));
+      throw error;
     }
   };
-  await save(null);
+  const buttons = { yes: 'Save', no: 'Discard', submit, refused: 'The setting was not changed' };
+  return openDialog(formatTitle(all, key), fields, buttons);
 };
 
 const renderSetting = (all, setting) => {
@@ -139,7 +185,7 @@ const renderSetting = (all, setting) => {
     h('div', null, h('h3', { title: key }, formatTitle(all, key)), h('p.quiet', null, prose(about))),
     h('div', null, !isFamily(setting) && [h('p', null, formatValue(value, schema)), h('p.note', null, origin)]),
     h('span.actions', null,
-      who && button('Reset', () => changeSetting(all, key, null), ADMIN),
+      who && !isTenant(setting) && button('Reset', () => changeSetting(all, setting, null), ADMIN),
       button(isFamily(setting) ? 'Add' : 'Edit', () => editSetting(all, setting), ADMIN)));
 };
 
@@ -163,24 +209,29 @@ const renderValues = async () => {
 };
 
 const rollBack = async (all, revision) => {
-  const { changes } = await post('/v1/config/rollback?plan=true', { revision });
+  const { changes, revision: planned } = await post('/v1/config/rollback?plan=true', { revision });
   if (!changes.length) return say('The settings have these values already.');
   const list = h('ul', null, changes.map((change) => h('li', null, describeChange(all, change))));
   const buttons = { yes: 'Roll back', no: 'Keep the values' };
   const isConfirmed = await openDialog(`Roll back to revision ${revision}?`, list, buttons);
-  return isConfirmed && sayWarnings(await post('/v1/config/rollback', { revision }));
+  // A rollback also takes back any change that follows its plan, so each such change refuses it.
+  return isConfirmed && sayWarnings(await sendIfRevision('POST', '/v1/config/rollback', { revision }, planned - 1));
 };
+
+const renderTimeLimit = (at, until) => h('p.note', null,
+  `For ${duration(Math.round((new Date(until) - new Date(at)) / 1000))}. `,
+  countSecondsLeft(until) > 0 ? 'Ends on ' : 'Ended on ', localTime(until), '.');
 
 const renderHistory = async () => {
   const [{ settings: all }, history] = await Promise.all([get('/v1/config'), get('/v1/config/history')]);
   const renderChange = (change) =>
     h('p', null, describeChange(all, change), change.lost_to && h('span.error', null, ` lost to ${change.lost_to}`));
-  const toRow = ({ revision, node, who, at, changes }, index) => ({
+  const toRow = ({ revision, node, who, at, until, changes }, index) => ({
     key: `${revision} ${node}`,
     cells: [
       String(revision),
       [who, h('p.note', null, when(at))],
-      changes.map(renderChange),
+      [changes.map(renderChange), until && renderTimeLimit(at, until)],
       index > 0 && button('Roll back to this', () => rollBack(all, revision), ADMIN),
     ],
   });
@@ -197,13 +248,20 @@ export const renderTemporarySettings = async () => {
     ` to ${formatValue(value, schema)}. That ends `, when(until), '.'));
 };
 
-/** The view `#/settings[/PART]`. */
-export const settings = ({ ref }) =>
-  tabs(pageTitle('Settings', 'They apply to the whole mesh at once, without a restart.'), '#/settings', ref, [
-    ['', 'Values', renderValues],
-    ['history', 'History', renderHistory],
-    ['tenants', 'Tenants', renderTenants],
-    ['tokens', 'Tokens', renderTokens],
-    ['audit', 'Audit', renderAudit],
-    ['backup', 'Backup', renderBackup],
-  ]);
+const ACCESS_PARTS = [['tokens', 'Tokens', renderTokens], ['audit', 'Audit', renderAudit]];
+const TENANT_PARTS = [['', 'Quotas', renderTenants], ...ACCESS_PARTS];
+const MESH_PARTS = [
+  ['', 'Values', renderValues],
+  ['history', 'History', renderHistory],
+  ['tenants', 'Tenants', renderTenants],
+  ...ACCESS_PARTS,
+  ['backup', 'Backup', renderBackup],
+];
+
+/** The view `#/settings[/PART]`. A tenant sees only its own parts. */
+export const settings = ({ ref, mesh, query }) => {
+  const about = mesh.tenant
+    ? `The quotas, access tokens and audit log of the tenant ${mesh.tenant}.`
+    : 'They apply to the whole mesh at once, without a restart.';
+  return tabs(pageTitle('Settings', about), '#/settings', ref, mesh.tenant ? TENANT_PARTS : MESH_PARTS, mesh, query);
+};
