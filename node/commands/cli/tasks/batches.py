@@ -83,7 +83,7 @@ def _list_batches(tenant: str | None, limit: int, output: OutputFormat, endpoint
     if output == "table" and not batches.items:
         print("no batches; `collect submit --bulk FILE` creates one")
     else:
-        print_result(batches.items, [_build_row(status) for status in batches.items], output)
+        print_result(batches.items, [_build_row(status, output) for status in batches.items], output)
     if not batches.complete:
         print_warning(INCOMPLETE_WARNING)
 
@@ -141,11 +141,11 @@ def _format_outage(outage: BatchOutage) -> str:
     return f"{who}, because {sanitize_text(outage.summary)}\n  {sanitize_text(outage.remedy)}"
 
 
-def _build_row(status: BatchStatus) -> dict[str, Any]:
+def _build_row(status: BatchStatus, output: Output) -> dict[str, Any]:
     return {
         "name": status.name,
         "tenant": status.tenant,
-        "state": status.outcome,
+        "state": status.outcome if output == "table" else status.state,
         "tasks": status.total,
         "ended": _count_ended(status),
         "failed": status.tasks.get("failed", 0),
