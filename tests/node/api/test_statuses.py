@@ -21,6 +21,8 @@ from tests.node.api.reach import CallGraph
 from tests.node.running import RunningNode
 
 IMPOSSIBLE_STATUSES = {
+    ("add_connection", 429): "a refused search for TLS only leaves the connection as it was given",
+    ("read_doctor", 422): "a connection that no node can try is left out of the search for TLS",
     ("allocate_permit", 429): "the refusal of a closed key becomes a wait, or a 409",
     ("create_task", 404): "a key that names no member of a group makes a new task",
     ("create_tasks", 422): "it is what a line of the answer says",

@@ -67,7 +67,7 @@ def show_batches(
     else:
         status = call_mesh(endpoint, lambda client: client.get_batch(name, tenant=tenant))
     if output != "table":
-        print_item(status, _build_row, output)
+        print_item(status, lambda each: _build_row(each, output), output)
     elif not wait:
         print(_describe_batch(status))
         for outage in status.outages:
