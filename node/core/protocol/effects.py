@@ -29,7 +29,7 @@ class FinishJob(msgspec.Struct, frozen=True):
 
 
 class SetRate(msgspec.Struct, frozen=True):
-    """Change the rate of a running job, in units per second. Only for jobs that started with a rate."""
+    """Change the rate of a running job, in units per second. 0 removes its limit."""
 
     key: JobKey
     rate: float

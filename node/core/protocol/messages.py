@@ -153,7 +153,7 @@ class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):
 
 class Rates(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor: new rates for running jobs, in units per second. Sent when other shards of the task have
-    ended or its limits have changed, for jobs leased under `token` or an older one. No answer.
+    ended or its limits have changed, for jobs leased under `token` or an older one. 0 stands for no limit. No answer.
     """
 
     rates: list[tuple[JobKey, float]]

@@ -315,15 +315,13 @@ class Executor:
         self._unacked_reports[key] = (success.build_report(key), owner, due)
 
     def update_rates(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
-        """Apply the new rates that the steward has set. Has no effect on a job that began without a rate, or has
-        ended.
-        """
+        """Apply the new rates that the steward has set; 0 stands for no limit. Jobs that have ended are ignored."""
         for key, rate in rates:
             lease = self._find_lease(key)
-            if lease is None or not lease.job.rate or lease.token > tuple(token):
+            if lease is None or lease.token > tuple(token):
                 continue
-            if rate > 0 and rate != lease.job.rate:
-                lease.job = msgspec.structs.replace(lease.job, rate=rate)
+            if rate >= 0 and rate != (lease.job.rate or 0):
+                lease.job = msgspec.structs.replace(lease.job, rate=rate or None)
                 self._effects.append(SetRate(key, rate))
 
     def _queue_permitted_jobs(self) -> None:

@@ -616,16 +616,20 @@ class LiveTask:
         return compute_rate_share(limits, shards, running)
 
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
-        """Update the rate of each shard whose share has changed enough. Returns the new rates of the jobs, by node."""
+        """Update the rate of each shard whose share has changed enough.
+
+        Returns the new rates of the jobs, by node. 0 stands for no limit.
+        """
         rates: dict[NodeId, list[tuple[JobKey, float]]] = {}
         run = self.run
         share = self.get_rate_share()
-        if run is None or share is None:
+        if run is None:
             return rates
         for shard in run.list_leased_shards():
-            if shard.rate and shard.node is not None and abs(share / shard.rate - 1) > MIN_RATE_CHANGE:
+            has_changed = abs(share / shard.rate - 1) > MIN_RATE_CHANGE if share and shard.rate else share != shard.rate
+            if has_changed and shard is not run.step and shard.node is not None:
                 shard.rate = share
-                rates.setdefault(shard.node, []).append((run.make_job_key(str(self.id), shard), share))
+                rates.setdefault(shard.node, []).append((run.make_job_key(str(self.id), shard), share or 0.0))
         return rates
 
     def next_retry_time(self, now: float) -> float | None:

@@ -1,7 +1,7 @@
 """Decides how fast a shard may read and when it is retried, and measures the speed of runs and nodes.
 
-The shards of a task share its rate limit. A job carries its share when it is leased. If the limit changes or a shard
-ends, a new share reaches each running shard:
+The shards of a task share its rate limit. A job carries its share when it is leased. If the limit is set, changed or
+removed, or if a shard ends, a new share reaches each running shard:
 
 1. `Leasing._send_rates` sends the message `Rates` to the node of the shard.
 2. There, `Executor.update_rates` checks the lease and returns the effect `SetRate`.

@@ -186,13 +186,13 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def needs_rate_limit(self) -> bool:
-        """Whether the pipeline must apply the job's rate limit to each record.
+        """Whether the job begins with a rate limit that the pipeline must apply to each record."""
+        return bool(self.job.rate) and self.counts_records
 
-        It need not if the job has no rate, if the job is a replay, or if the source applies the limit itself.
-        """
-        if not self.job.rate or self.job.replay:
-            return False
-        return not self.counts_requests
+    @property
+    def counts_records(self) -> bool:
+        """Whether a rate limit would apply to each record: the job is no replay, and its source does not apply it."""
+        return not (self.job.replay or self.counts_requests)
 
     @property
     def counts_requests(self) -> bool:

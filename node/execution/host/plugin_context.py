@@ -21,21 +21,27 @@ from node.base.problems import Refused
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 
 
+MAX_RATE_SLEEP = 1.0
+"""Seconds after which a call that waits for the rate limit checks whether the rate has changed."""
+MIN_RATE_SLEEP = 1e-9
+"""Seconds below which a wait for the rate limit is only a rounding error."""
+
+
 class Unlimited:
-    """A shard without a rate limit."""
+    """The budget of a plugin that no rate limit applies to."""
 
     async def take(self, amount: float = 1) -> None:
         pass
 
 
 class RateLimiter:
-    """Allows at most `rate` units per second, without bursts.
+    """Allows at most `rate` units per second, without bursts. The rate may be set, changed or removed at any time.
 
     Taking `amount` units delays the next reservation by `amount / rate` seconds. So any window of T seconds holds at
-    most `rate * T` units plus one `take`.
+    most `rate * T` units plus one `take`. Reservations are counted in units, so a new rate also moves the earlier ones.
 
     Args:
-        rate: Units per second.
+        rate: Units per second, or None for no limit.
         clock: Returns monotonic seconds.
         sleep: Waits for a number of seconds. Tests replace it, together with the clock.
 
@@ -43,29 +49,41 @@ class RateLimiter:
 
     def __init__(
         self,
-        rate: float,
+        rate: float | None,
         clock: Callable[[], float],
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        self._interval = 1 / rate
+        self.rate = rate
         self._clock = clock
         self._sleep = sleep
-        self._next = clock()
+        self._changed_at = clock()
+        self._allowed_at_change = 0.0
+        self._reserved = 0.0
 
-    def set_rate(self, rate: float) -> None:
-        """Change the rate. Calls of `take` that are already waiting keep their time."""
-        self._interval = 1 / rate
+    def set_rate(self, rate: float | None) -> None:
+        """Change the rate, or remove it with None. Calls of `take` that wait follow within `MAX_RATE_SLEEP`."""
+        self._allowed_at_change = self._count_allowed()
+        self._changed_at = self._clock()
+        self.rate = rate
+
+    def _count_allowed(self) -> float:
+        """Count the units whose time has come since the limiter was created."""
+        if not self.rate:
+            return self._reserved
+        return self._allowed_at_change + (self._clock() - self._changed_at) * self.rate
 
     async def take(self, amount: float = 1) -> None:
         """Wait until `amount` units are allowed. A cancelled wait returns them, unless another has queued behind it."""
-        start = max(self._next, self._clock())
-        self._next = end = start + amount * self._interval
+        if not self.rate:
+            return
+        start = max(self._reserved, self._count_allowed())
+        self._reserved = end = start + amount
         try:
-            while (wait := start - self._clock()) > 0:
-                await self._sleep(wait)
+            while self.rate and (wait := (start - self._count_allowed()) / self.rate) > MIN_RATE_SLEEP:
+                await self._sleep(min(wait, MAX_RATE_SLEEP))
         except BaseException:
-            if self._next == end:
-                self._next = start
+            if self._reserved == end:
+                self._reserved = start
             raise
 
 

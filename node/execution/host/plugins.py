@@ -159,7 +159,8 @@ class JobPlugins:
     - `process_host`: The services of the process, without the restrictions of an isolated tenant.
     - `credentials`: The connections and secrets that the job reads.
     - `notices`: The warnings, alerts and log lines of the job.
-    - `budget`: The job's own rate limit.
+    - `limiter`: The job's share of `limits.rate`, which the steward may change while the job runs.
+    - `budget`: What the source waits for: the limiter, and in the job of a target also the rate of that target.
 
     **What the job learns about its source and its sinks**
 
@@ -191,7 +192,8 @@ class JobPlugins:
         self._host = host.isolate_for(job) if info.spec.isolated else host
         self.credentials = JobCredentials(info, host, used or UsedCredentials())
         self.notices = JobNotices(info, host, self.credentials.secret_values)
-        self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
+        self.limiter = RateLimiter(job.rate, host.monotonic)
+        self.budget: Budget = self.limiter
         self.buffer_status = BufferStatus()
         self.source_findings = SourceFindings()
         self.provenances: dict[int, Provenance] = {}
@@ -216,9 +218,11 @@ class JobPlugins:
         self.notices.hidden_cursors |= plugins.notices.hidden_cursors
         plugins.drain_job = self.drain_job
         is_same_target = job.target and job.target == self.info.job.target
+        if is_same_target or (job.target, job.rate) == (self.info.job.target, self.info.job.rate):
+            plugins.limiter = self.limiter
+            plugins.budget = self.budget
         if is_same_target:
             plugins.notices.key = self.notices.key
-            plugins.budget = self.budget
             plugins.is_run_reading = self.is_run_reading
         if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives plugins for another task
             plugins._binder = self.binder
@@ -331,13 +335,12 @@ class JobPlugins:
         return source
 
     async def _create_endpoint(self, name: str) -> Source:
-        rate = self.info.spec.limits.rate
-        if rate and not isinstance(self.budget, RateLimiter):  # a plan gets no share of the rate, but may read samples
-            self.budget = RateLimiter(rate, self.process_host.monotonic)
+        has_share = self.info.job.key.kind in (JobKind.SHARD, JobKind.SOLO)
+        if not (has_share or self.limiter.rate):  # a plan gets no share of the rate, but may read samples
+            self.limiter.set_rate(self.info.spec.limits.rate)
 
         plugins = self.derive_for_spec(narrow_to_endpoint(self.info.spec, name))
         plugins.notices = self.notices
-        plugins.budget = self.budget
         return await plugins.create_source()
 
     async def build_source_access(self) -> PluginAccess:
@@ -623,9 +626,8 @@ class JobPlugins:
         await plugin.initialize(self._build_context(type(plugin), table, _RESERVED_KEYS, _UNLIMITED))
 
     def set_rate(self, rate: float) -> None:
-        """Change the rate limit of a running job. A job that started without a limit stays unlimited."""
-        if isinstance(self.budget, RateLimiter):
-            self.budget.set_rate(rate)
+        """Change the rate limit of a running job. 0 removes it."""
+        self.limiter.set_rate(rate or None)
 
     def _find_last_result(self) -> tuple[float, Any]:
         """Return the time of the last result, and its entry in the source state unless the job's notes have that."""

@@ -78,7 +78,6 @@ class SmallTask:
     """
 
     _own_plugins: JobPlugins | None = None
-    _budget: RateLimiter | None = None
     _options: SourceOptions | None = None
     _was_declined = False
     _failure: BaseException | None = None
@@ -96,8 +95,7 @@ class SmallTask:
         self._spec = spec
         self._owner = owner
         self._reading = BegunReading()
-        if rate := lease.job.rate:
-            self._budget = RateLimiter(rate, self._shape.plugins.process_host.monotonic)
+        self._limiter = RateLimiter(lease.job.rate, self._shape.plugins.process_host.monotonic)
 
     @property
     def has_plugins(self) -> bool:
@@ -116,13 +114,12 @@ class SmallTask:
                 )
                 if shape.is_usable:
                     plugins.adopt_setup(shape.plugins, shape.source_access)
-                plugins.budget = self._budget or plugins.budget
+                plugins.budget = plugins.limiter = self._limiter
                 self._own_plugins = plugins
             return self._own_plugins
 
     def set_rate(self, rate: float) -> None:
-        if self._budget is not None:
-            self._budget.set_rate(rate)
+        self._limiter.set_rate(rate or None)
 
     async def run(self) -> None:
         """Read, transform and commit, or else go on as a job. It raises only what `JobRun.run` does."""
@@ -196,10 +193,8 @@ class SmallTask:
             open_rotation=self._open_rotation,
             **self._lease.source_settings,
         )
-        if self._budget is not None:
-            context = plugins.limit_rate(context, self._budget)
         source = plugins.info.source_class()
-        await source.initialize(context)
+        await source.initialize(plugins.limit_rate(context, self._limiter))
         self._reading.plugin = source
         return source
 

@@ -96,5 +96,8 @@ def build_pipeline(
     progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.info.job.replay else host.cadence, emit)
     source = source or ShardSource(plugins, plugins.create_source)
     sinks = sinks or ShardSinks(plugins)
-    stages = [stage(plugins, source, sinks, progress, control) for stage in list_stages(plugins)]
+    needed = list_stages(plugins)
+    if plugins.info.counts_records and RateLimitStage not in needed:  # a user may set a limit while the job runs
+        needed.insert(0, RateLimitStage)
+    stages = [stage(plugins, source, sinks, progress, control) for stage in needed]
     return Pipeline(source, stages, sinks, progress=progress, control=control, host=host)

@@ -16,6 +16,9 @@ class RateLimitStage(Stage):
     """The stage that applies the rate limit per record, for a source that does not apply it itself."""
 
     async def read(self, read_next: ReadRowBatch) -> Batch:
+        if self.source.has_read_ahead:  # a wait would spare the source nothing, and could not be interrupted
+            return await read_next()
+
         batch = await read_next()
         self.progress.record_stage_time("source")
         try:

@@ -212,10 +212,10 @@ class Runner:
             entry.stop_reason = StopReason.DRAIN
 
     def set_job_rate(self, key: JobKey, rate: float) -> None:
-        """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
+        """Change the rate limit of a running job to `rate` units per second, or remove it with 0."""
         if (entry := self._find_job_entry(key)) is None:
             return
-        entry.job = msgspec.structs.replace(entry.job, rate=rate)
+        entry.job = msgspec.structs.replace(entry.job, rate=rate or None)
         if entry.pooled:
             self._pool.set_rate(key, rate)
 

@@ -188,7 +188,7 @@ class WorkerPool:
         for queue in self._queues.values():
             if key in queue.jobs:
                 job, timeout = queue.jobs[key]
-                queue.jobs[key] = replace(job, rate=rate), timeout
+                queue.jobs[key] = replace(job, rate=rate or None), timeout
         for worker in self._workers:
             if worker.has_job(key):
                 worker.send(SetWorkerRate(key, rate))

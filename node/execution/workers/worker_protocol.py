@@ -119,7 +119,7 @@ class CallsEnded(msgspec.Struct, frozen=True, array_like=True, tag=27):
 
 
 class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Change the rate limit of a running job, in units per second."""
+    """Change the rate limit of a running job, in units per second. 0 removes it."""
 
     key: JobKey
     rate: float

@@ -75,6 +75,7 @@ class TargetReader:
         job = replace(task.info.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
         plugins.notices = task.notices
+        plugins.limiter = task.limiter
         plugins.budget = limit_target_rate(task)
         return plugins
 

@@ -48,6 +48,7 @@ def enter_scope(plugins: JobPlugins, target: str, spec: TaskSpec | None = None, 
     )
     scoped = JobPlugins(narrowed, plugins.process_host)
     scoped.notices.key = plugins.notices.key
+    scoped.limiter = plugins.limiter
     scoped.budget = limit_target_rate(plugins)
     return scoped
 

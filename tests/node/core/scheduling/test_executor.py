@@ -347,7 +347,9 @@ def test_a_running_job_follows_the_rate_of_its_steward() -> None:
     assert set_rate(slow, 4.0) == [SetRate(slow.key, 4.0)]
     assert set_rate(slow, 4.0) == [], "it is known"
     assert set_rate(slow, 9.0, epoch=0) == [], "an older steward says it"
-    assert set_rate(free, 4.0) == [], "it has no limit"
+    assert set_rate(free, 0.0) == [], "it has no limit"
+    assert set_rate(free, 4.0) == [SetRate(free.key, 4.0)]
+    assert set_rate(free, 0.0) == [SetRate(free.key, 0.0)]
     assert set_rate(bench.make_job(), 4.0) == [], "it is not here"
     taken = msgspec.structs.replace(slow, token=(2, "n", 1), rate=3.0)
     assert bench.lease_job(taken, NEW) == [SetRate(slow.key, 3.0)], "who takes the run over shares it anew"

@@ -44,7 +44,7 @@ async def test_an_interrupted_wait_uses_no_budget() -> None:
     await budget.take(1)
 
 
-async def test_a_new_rate_applies_from_the_next_token() -> None:
+async def test_a_new_rate_applies_at_once() -> None:
     clock, slept = ManualClock(), []
 
     async def sleep(seconds: float) -> None:
@@ -56,4 +56,21 @@ async def test_a_new_rate_applies_from_the_next_token() -> None:
     budget.set_rate(10.0)
     for _ in range(3):
         await budget.take()
-    assert slept == pytest.approx([1.0, 0.1, 0.1])
+    assert slept == pytest.approx([0.1, 0.1, 0.1])
+
+
+@pytest.mark.parametrize(("rate", "seconds"), [(None, 1.0), (1000.0, 1.999), (0.5, 1999.0)])
+async def test_a_waiting_call_follows_a_new_rate(rate: float | None, seconds: float) -> None:
+    clock = ManualClock()
+    began = clock.now
+
+    async def sleep(seconds: float) -> None:
+        clock.now += seconds
+        budget.set_rate(rate)
+
+    budget = RateLimiter(None, clock, sleep)
+    await budget.take(10**6)
+    budget.set_rate(1.0)
+    await budget.take(1000)
+    await budget.take()
+    assert clock.now - began == pytest.approx(seconds)
