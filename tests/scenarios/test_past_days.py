@@ -126,6 +126,26 @@ async def test_a_day_is_stored_once_and_a_failed_one_stays_visible(tmp_path: Pat
             assert await client.list_runs("by-day") == before
 
 
+async def test_a_retry_runs_all_days_that_have_failed(tmp_path: Path) -> None:
+    api = DailyApi()
+    days = ["2026-01-01", "2026-01-02", "2026-01-03", "2026-01-04"]
+    async with RawTestServer(api.answer) as server, allow_loopback(Mesh(tmp_path, "a")) as mesh:
+        url = str(server.make_url("/"))
+        async with mesh.nodes[0].open_client() as client:
+            for name, sink in (("by-key", {"key": ["id"]}), ("appends", {"mode": "append"})):
+                api.broken = set(days[1:])
+                with pytest.raises(RunFailed):
+                    await client.run(build_task(url, name, **sink), due=f"{days[0]}..{days[-1]}")
+
+                api.broken = set()
+                await client.wait(await client.control_task(name, "retry"))
+                task = await client.get_task(name)
+                assert (task.status, task.warnings, len(await client.list_runs(name))) == ("healthy", [], 7)
+                counts = query_sqlite(mesh.root / f"{name}.db", "SELECT day, count(*) FROM t GROUP BY 1 ORDER BY 1")
+                assert counts == [(day, 2) for day in days]
+            assert [(run.due_at or "")[:10] for run in await client.list_runs("by-key")] == [*days, *days[1:]]
+
+
 @pytest.mark.parametrize("one_result", [False, True])
 async def test_the_values_of_a_list_are_not_expanded_and_other_days_stay(tmp_path: Path, one_result: bool) -> None:
     api = DailyApi()

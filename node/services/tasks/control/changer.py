@@ -71,7 +71,7 @@ _COMMAND_KINDS = {
     "cancel-run": ("abandon",),
     "restart": ("run",),
     "patch": ("priority", "limits", "retry-policy"),
-    "retry": ("retry", "letters", "retry-policy"),
+    "retry": ("retry", "run", "letters", "retry-policy"),
 }
 """The kinds of command that an action can write, if they are not simply its name."""
 _SAME_WITH_SITES = ("pause", "resume", "cancel", "delete", "patch", "replace")
@@ -298,7 +298,7 @@ class TaskChanger:
                 require_finished_run(reader, letters, self._registry)
                 return build_replay_commands(reader, letters, run_key)
             case "retry":
-                return retry_run(reader, options, run_key)
+                return retry_run(reader, options, run_key, self._registry)
             case "restart":  # only for the tasks of a site
                 return restart_task(reader, options, run_key, self._registry, self._list_connections())
             case "patch":

@@ -1,13 +1,16 @@
 """Runs a task that uses `{due}` for past times."""
 
+from msgspec.structs import replace
+
 from collect_node.plurals import format_count
 from node.base.problems import build_refusal, require_confirmation
-from node.core.scheduling.due_times import list_pending_times
+from node.core.scheduling.due_times import find_run_due_ms, list_pending_times
 from node.core.task_view import TaskReader
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.repeated_days import list_repeats
+from node.services.tasks.queries.missing_runs import find_missing_times
 from node.services.tasks.storage.store import name_run
-from node.spec.days import repeats_rows
+from node.spec.days import build_day_key, repeats_rows
 from node.spec.due_rules import (
     MAX_DUE_RUNS,
     explain_undatable,
@@ -15,7 +18,7 @@ from node.spec.due_rules import (
     list_due_times,
 )
 from plugins.catalog.registry import Registry
-from state.commands import Command, StartRun
+from state.commands import Command, RetryRun, StartRun
 
 _ONLY_WHOLE_RUNS = (
     "a past day runs as an ordinary run, so it cannot also refresh, reload, accept new columns, or choose a table or "
@@ -44,6 +47,36 @@ def start_due_runs(reader: TaskReader, options: ControlOptions, run_key: str, re
     targets = tuple(dict.fromkeys(options.targets))
     run = name_run("run", reader, run_key)
     return [StartRun(run, accept_sink=options.accept_sink, targets=targets, due_times=tuple(times))]
+
+
+def retry_failed_times(reader: TaskReader, retry: RetryRun, run_key: str, registry: Registry) -> list[Command]:
+    """List the commands of a retry that also runs the other due times that have failed, oldest first.
+
+    Cancelled times are included only if `retry` itself continues a cancelled run. A time that has failed in part is
+    left out if the sink would get its rows twice.
+    """
+    spec = reader.effective.spec
+    if not (missing := find_missing_times(reader, registry)):
+        return [retry]
+
+    appends = repeats_rows(spec)
+    retried_ms = find_run_due_ms(reader.live_task, retry.origin)
+    outcomes = {"failed"} if appends else {"failed", "partial"}
+    if missing.get(retried_ms) == "cancelled":
+        outcomes.add("cancelled")
+
+    day_key = build_day_key(spec)
+    days = {day_key(due_ms): due_ms for due_ms, outcome in missing.items() if outcome in outcomes}
+    days.pop(day_key(retried_ms), None)
+    if not days:
+        return [retry]
+
+    others = sorted(days.values())[1 - MAX_DUE_RUNS :]
+    start = StartRun(name_run("run", reader, run_key), targets=retry.targets, due_times=tuple(others))
+    if not appends:  # the later run wins a key, so all times run in their order
+        return [replace(start, due_times=tuple(sorted([*others, retried_ms])))]
+    # The sink may have a part of the last run, so that run is continued, before any later one begins.
+    return [replace(retry, run=name_run("retry", reader, f"{run_key}|last")), start]
 
 
 def list_future_warnings(reader: TaskReader, due: str) -> list[str]:

@@ -16,6 +16,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
+from node.services.tasks.control.due_runs import retry_failed_times
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.losses import TaskLosses
 from node.services.tasks.queries.backfill import choose_backfill_range
@@ -148,7 +149,7 @@ def start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) ->
     return [start] if spec == reader.effective.current else [replace, start]
 
 
-def retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
+def retry_run(reader: TaskReader, options: ControlOptions, run_key: str, registry: Registry) -> list[Command]:
     """Change the retry policy if one is given, and continue the run that has left work undone."""
     policy = extract_retry_policy(options)
     commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
@@ -168,7 +169,8 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list
         if is_replay and not _has_loaded(reader, origin):
             return [*commands, ReplayLetters(name_run(REPLAY_RUN_KIND, reader, run_key), request.letters)]
     targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
-    return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
+    retry = RetryRun(name_run("retry", reader, run_key), origin, targets)
+    return [*commands, *retry_failed_times(reader, retry, run_key, registry)]
 
 
 def _find_run_to_retry(reader: TaskReader) -> str:

@@ -19,18 +19,24 @@ MAX_LISTED_PERIODS = 5
 _OUTCOME_WORDS = {"failed": "failed", "partial": "failed in part", "cancelled": "cancelled", "skipped": "skipped"}
 
 
-def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
-    """Warn of the times whose runs have failed or were skipped, each with the command that runs it again.
+def find_missing_times(reader: TaskReader, registry: Registry) -> DueOutcomes:
+    """Return the due times whose runs have failed or were skipped, and that no run waits for, oldest first.
 
     A task whose runs replace each other has no such times, because only its last run counts.
     """
     task = reader.live_task
     spec = reader.effective.spec
     if not reader.effective.uses_due or not keeps_other_days(spec, registry):
-        return []
+        return {}
 
     outcomes = dict.fromkeys(list_paused_times(task), "skipped") | collect_due_outcomes(task, reader.facts)
-    missing = select_missing(outcomes, spec, pending=list_pending_times(task))
+    return select_missing(outcomes, spec, pending=list_pending_times(task))
+
+
+def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
+    """Warn of the missing due times, each with the command that runs it again."""
+    spec = reader.effective.spec
+    missing = find_missing_times(reader, registry)
     periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
 
