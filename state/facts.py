@@ -826,6 +826,8 @@ class LetterFact(Fact, frozen=True, array_like=True):
         types: The type information that the record's JSON form lacks. Only the node that replays the record reads it.
         hidden: The fields that the task masks or drops at a later step, and that are therefore never shown. None if the
             task hides nothing.
+        origin: If a replay has rejected the record again and stored this version: the run that first rejected it.
+        last_step: The step that has rejected the record in that replay. A later replay still begins at `step`.
 
     """
 
@@ -841,6 +843,8 @@ class LetterFact(Fact, frozen=True, array_like=True):
     attempts: BoundedInt = 1
     types: str = ""
     hidden: list[str] | None = None
+    origin: str = ""
+    last_step: str = ""
 
 
 class LetterList(Fact, frozen=True, array_like=True):

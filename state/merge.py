@@ -594,9 +594,15 @@ def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, Lett
         replay: The id of a replaying run to treat as if it were already published.
 
     """
+    listed = [(letter.origin or name, letter) for name, letter in list_stored_letters(task, replay)]
+    return sorted(listed, key=lambda pair: (pair[0], pair[1].id))
+
+
+def list_stored_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, LetterFact]]:
+    """Like `list_dead_letters`, but with the run that stores each. That is a replay if one has rejected it again."""
     cleared = _collect_cleared_ids(task, replay)
     letters = sorted(task.collect_letters().items())
-    # A retry finds the same dead letters again. Each is listed under the latest run that has it.
+    # A retry or a replay finds the same dead letters again. The latest run that has one decides.
     latest = {letter_id: name for (name, letter_id), _ in letters}
     return [
         (name, letter)

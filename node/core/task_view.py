@@ -869,10 +869,11 @@ class TaskReader:
     def _group_dead_letters(self) -> list[ErrorEntry]:
         groups: dict[tuple[str, str, str, str], ErrorEntry] = {}
         for run, letter in merge.list_dead_letters(self.facts):
-            key = (run, letter.step, letter.code, letter.reason)
+            step = letter.last_step or letter.step
+            key = (run, step, letter.code, letter.reason)
             timestamp = format_timestamp(letter.at_ms)
             if (known := groups.get(key)) is None:
-                groups[key] = ErrorEntry(run=run, shard=letter.shard, step=letter.step, code=letter.code,
+                groups[key] = ErrorEntry(run=run, shard=letter.shard, step=step, code=letter.code,
                                          reason=letter.reason, count=1, at=timestamp)  # fmt: skip
             else:
                 known.count += 1
@@ -883,8 +884,9 @@ class TaskReader:
         return [
             DeadLetterItem(
                 version=1, id=letter.id, task=str(self.id), run=run, shard=letter.shard, stream=letter.stream,
-                position=hide_position(letter), step=letter.step, code=letter.code, reason=letter.reason,
-                attempts=letter.attempts, at=format_timestamp(letter.at_ms), record=hide_record(letter),
+                position=hide_position(letter), step=letter.last_step or letter.step, code=letter.code,
+                reason=letter.reason, attempts=letter.attempts, at=format_timestamp(letter.at_ms),
+                record=hide_record(letter),
             )
             for run, letter in merge.list_dead_letters(self.facts)
         ]  # fmt: skip

@@ -80,6 +80,8 @@ WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
 FAILED_TARGETS = "failed-targets"
 """The error code of a run whose combined result was not published, because of its failed targets."""
+NOT_AN_OBJECT = "not-an-object"
+"""The error code of a replayed dead letter that is still text, and so has no fields to store."""
 SNAPSHOT_LOST = "snapshot-lost"
 """The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 

@@ -1,13 +1,13 @@
-"""Dead letters as facts: their ids, and which of them a replay clears."""
+"""Dead letters as facts: their ids, and which of them a replay clears or revises."""
 
 import hashlib
 import json
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import msgspec
 
-from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, DeadLetter
+from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, NOT_AN_OBJECT, DeadLetter
 from node.spec.targets import is_failed_entry
 from state import merge
 from state.entries import TaskFacts
@@ -94,8 +94,9 @@ def restore_hidden_values(letter: LetterFact, edited: Any) -> Any:
 
 
 def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
-    """Return the dead letters of a run that are in the ledger."""
-    return facts.runs[run].letters.values() if run in facts.runs else ()
+    """Return the dead letters of a run that are in the ledger, except its new versions of those of other runs."""
+    letters = facts.runs[run].letters.values() if run in facts.runs else ()
+    return [letter for letter in letters if not letter.origin]
 
 
 def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: Collection[str]) -> list[str]:
@@ -194,15 +195,17 @@ def _parse_step_number(position: object) -> int:
             return 0
 
 
-def split_replayed_letters(request: RunRequest, reported: Iterable[DeadLetter]) -> tuple[set[str], list[DeadLetter]]:
-    """Return the ids of the dead letters that have failed again in a replay, and the new dead letters.
+def split_replayed_letters(
+    request: RunRequest, reported: Iterable[DeadLetter]
+) -> tuple[dict[str, DeadLetter], list[DeadLetter]]:
+    """Return the first rejection of each dead letter that has failed again in a replay, by id, and the new letters.
 
     A position begins with the number of the replayed letter, from 1. New dead letters arise only if a letter stood for
     a failed target, which was now read, and some of its rows were rejected. That letter does not count as failed again,
     because the target's other rows are stored.
     """
     originals = request.letters
-    failed_ids = set()
+    rejections: dict[str, DeadLetter] = {}
     new_letters = []
     for letter in reported:
         index = letter.position[0] if isinstance(letter.position, list | tuple) else letter.position
@@ -212,5 +215,34 @@ def split_replayed_letters(request: RunRequest, reported: Iterable[DeadLetter]) 
         if is_failed_entry(original.get("record")) and not is_failed_entry(letter.record):
             new_letters.append(letter)
         else:
-            failed_ids.add(str(original.get("id", "")))
-    return failed_ids, new_letters
+            rejections.setdefault(str(original.get("id", "")), letter)
+    return rejections, new_letters
+
+
+def revise_letters(
+    request: RunRequest, facts: TaskFacts, rejections: Mapping[str, DeadLetter], at_ms: int
+) -> Iterator[LetterFact]:
+    """Yield a new version of each dead letter that a replay has rejected with another record or for another reason.
+
+    It has the record as the user has corrected it, not as the transforms of the replay have left it, and it keeps its
+    `step`. Otherwise the same correction, sent once more, would skip those transforms and their masks.
+    """
+    records = {item.get("id"): item.get("record") for item in request.letters}
+    for run, letter in merge.list_dead_letters(facts):
+        rejection = rejections.get(letter.id)
+        if rejection is None or rejection.code == NOT_AN_OBJECT:  # the first reason says why it could not be parsed
+            continue
+        record = records[letter.id]
+        if (record, rejection.code, rejection.reason) != (letter.record, letter.code, letter.reason):
+            yield msgspec.structs.replace(
+                letter, record=record, hidden=_list_hidden_fields(letter, record), code=rejection.code,
+                reason=rejection.reason, at_ms=at_ms, origin=run, last_step=rejection.step,
+            )  # fmt: skip
+
+
+def _list_hidden_fields(letter: LetterFact, corrected: Any) -> list[str] | None:
+    """Hide also the fields that a correction has added, if a transform that may mask them is still to come."""
+    if letter.hidden is None or letter.step.startswith("sink ") or not isinstance(corrected, dict):
+        return letter.hidden
+    known = {*letter.hidden, *(letter.record if isinstance(letter.record, dict) else ())}
+    return [*letter.hidden, *(name for name in corrected if name not in known)]

@@ -234,7 +234,7 @@ def _attach_letters(live_task: LiveTask, summary: PrunedRunsSummary) -> PrunedRu
     Runs with listed dead letters keep them. So does each writer's last run, in which it may still add or erase some.
     """
     task_facts = live_task.facts
-    listed = merge.list_dead_letters(live_task.facts)
+    listed = merge.list_stored_letters(live_task.facts)
     runs = dict.fromkeys(summary.through.values(), 0) | Counter(run for run, _ in listed if run <= summary.last)
     past = {letter for run, letter in task_facts.collect_letters() if run <= summary.last}
     stored = {letter for run, letter in task_facts.collect_letters() if run in runs or run > summary.last}

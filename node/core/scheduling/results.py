@@ -35,6 +35,7 @@ from node.core.scheduling.dead_letters import (
     find_superseded_letter_ids,
     get_stored_letters,
     list_pending_letters,
+    revise_letters,
     split_replayed_letters,
 )
 from node.core.scheduling.eligible_nodes import EligibleNodes
@@ -405,7 +406,7 @@ class ResultRecorder:
     def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         """Mark the dead letters that a finished replay has stored as cleared, and store any new ones that it reports.
 
-        The cleared ones stay listed until the run is published.
+        The cleared ones stay listed until the run is published. Those that it has rejected again get their new reason.
         """
         originals = list_pending_letters(run.request, task.facts, split_shard_key(shard.key)[0])
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
@@ -413,9 +414,11 @@ class ResultRecorder:
         expected = 1 if run.effective.spec.has_one_result else len(originals)
         if report.state != "done" or report.counts.read < expected:
             return
-        failed_ids, new_letters = split_replayed_letters(run.request, report.letters)
+        rejections, new_letters = split_replayed_letters(run.request, report.letters)
         self._add_dead_letters(task, run, shard, new_letters)
-        if cleared := [str(item["id"]) for item in originals if item["id"] not in failed_ids]:
+        for chunk in chunk_letters(revise_letters(run.request, task.facts, rejections, self.scheduler.wall_ms)):
+            self.scheduler.queue_run_fact(task, FactKind.DEAD_LETTERS, run.name, LetterList(chunk), numbered=True)
+        if cleared := [str(item["id"]) for item in originals if item["id"] not in rejections]:
             self.scheduler.queue_run_fact(
                 task, FactKind.CLEARED_LETTERS, run.name, ClearedLetters(cleared), numbered=True
             )

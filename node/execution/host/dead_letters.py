@@ -35,7 +35,7 @@ from collect_node.plugin import (
     TableError,
 )
 from collect_node.plurals import format_count
-from node.core.protocol.jobs import DeadLetter, JobStep
+from node.core.protocol.jobs import NOT_AN_OBJECT, DeadLetter, JobStep
 from node.execution.host.letter_masks import mask_reason
 from node.execution.host.letter_types import encode_types, restore_types
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
@@ -282,6 +282,6 @@ class ReplaySource(Source):
                     [],
                     done,
                     number,
-                    rejected=[Rejected(record, f"{fault}; edit it and replay it again", "not-an-object")],
+                    rejected=[Rejected(record, f"{fault}; edit it and replay it again", NOT_AN_OBJECT)],
                 )
             done = number
