@@ -20,7 +20,6 @@ from node.base.clock import read_boottime
 from node.base.problems import Refused
 from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 
-
 MAX_RATE_SLEEP = 1.0
 """Seconds after which a call that waits for the rate limit checks whether the rate has changed."""
 MIN_RATE_SLEEP = 1e-9
