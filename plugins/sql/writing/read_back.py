@@ -24,6 +24,7 @@ from collect_node._plugin.copies import (
     StoredCopy,
     digest_rows,
 )
+from collect_node._plugin.outdated import refuse_outdated_records
 from collect_node._plugin.tables import DELETED_AT, OnDelete
 from collect_node.plugin import Batch, Columns, Permanent, RecordError, RecordsRefused, Schema, SinkContext, SinkHistory
 from plugins.sql.database import PLACEHOLDER, Column, SqlCondition, join_and, join_or
@@ -173,6 +174,18 @@ class TableCopy(SinkPart):
                     rows = build_table(page.rows, columns) if len(page.rows) >= FIRST_ROWS else None
                     records, rejected = scan.convert_page(page) if rows is None else (Columns(rows), [])
                     yield Batch(self.copy.stream, records, None, None, rejected=rejected, schema=table.schema)
+
+    async def explain_outdated(self, errors: Sequence[RecordError], version_field: str) -> list[RecordError]:
+        """Return the refusals of a replay. A row that has a newer version is called outdated, whatever else it has."""
+        columns = await self.schemas.describe_columns(self.name)
+        schema = Schema(tuple(column.field for column in columns.values()), tuple(self.copy.key))
+        batch = Batch(self.copy.stream, [error.record for error in errors], None, None)
+        try:
+            await refuse_outdated_records(batch, schema, version_field, self.read_rows)
+        except RecordsRefused as refused:
+            outdated = {id(error.record): error for error in refused.errors}
+            return [outdated.get(id(error.record), error) for error in errors]
+        return list(errors)
 
     async def count_rows(self) -> int:
         if await self.schemas.describe_table(self.name) is None:

@@ -418,7 +418,7 @@ class SqlSink(
                 search = not any(write.expects_new_keys for write, _ in rolled_back.refusals)
                 self._expects_new_keys = False
             except RecordsRefused as refused:
-                raise self._discard_refused_records(refused.errors) from None
+                raise self._discard_refused_records(await self._explain_outdated(refused.errors)) from None
             except CollectError as error:
                 conflicts += 1
                 if error.code != "conflict" or conflicts == MAX_COMMIT_ATTEMPTS:
@@ -884,6 +884,17 @@ class SqlSink(
             if candidates != self._candidates:
                 await newest_rows.write_marks(state, context.shard, candidates)
         self._candidates = candidates
+
+    async def _explain_outdated(self, errors: Sequence[RecordError]) -> Sequence[RecordError]:
+        """Tell the user not to correct a replayed row that does not fit its columns, if the table has a newer one."""
+        shard = self._writer.context
+        if not (shard.version_field and shard.mode == "upsert" and len(self._pending) == 1):
+            return errors
+        [name] = self._pending
+        copy = CopyContext(task=shard.task, stream="", key=shard.key, mode="upsert")
+        on_delete = choose_on_delete(self.options.on_delete, changes=False)
+        table = TableCopy(self._writer.db, self._state, self._schemas, self._ownership, copy, name, on_delete)
+        return await table.explain_outdated(errors, shard.version_field)
 
     def _discard_refused_records(self, refusals: Sequence[RecordError]) -> RecordsRefused:
         """Remove the refused records from those that wait for the commit."""

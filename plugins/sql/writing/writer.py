@@ -798,7 +798,7 @@ class ShardWriter(SinkPart):
                 else:
                     await self._apply_insert(write)
         except Permanent as error:
-            if error.code not in ("value", "refused"):
+            if error.code not in ("value", "refused", "outdated"):
                 raise
             return error
         return None
@@ -831,8 +831,8 @@ class ShardWriter(SinkPart):
             condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
             statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
             if await db.fetch_rows(statement, *where.values, bound):
-                reason = f"the table has this row with a later {version}; {Phrase('discard-letter')}"
-                raise Permanent(reason, code="refused")
+                reason = f"the table has a newer version of this row, by {version}; {Phrase('discard-letter')}"
+                raise Permanent(reason, code="outdated")
 
     async def _apply_insert(self, write: TableWrite) -> None:
         destination = self._destinations[write.name]

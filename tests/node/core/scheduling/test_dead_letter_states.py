@@ -66,6 +66,25 @@ def test_a_replay_is_partial_until_no_letter_is_left(harness: CoreHarness) -> No
     assert replay_letters(harness, task, "r2", letters[1:], again=0) == "succeeded"
 
 
+def test_the_last_correction_outlives_the_runs_that_are_pruned(harness: CoreHarness) -> None:
+    harness.core.scheduler.keep_runs = 2
+    task, (first, second) = run_with_two_letters(harness, mode="incremental", incremental={"field": "id"})
+    submission, place = harness.locate_task(task)
+    [origin] = {run for run, _ in list_dead_letters(submission.tasks[place])}
+    for number in range(1, 4):
+        corrected = first | {"record": {"try": number}}
+        assert replay_letters(harness, task, f"r{number}", [corrected], again=1) == "partial"
+    for number in range(4, 10):
+        run_again(harness, task, f"r{number}", ())
+
+    facts = submission.tasks[place]
+    assert "r3" not in facts.runs
+    listed = [(run, letter.id, letter.record) for run, letter in list_dead_letters(facts)]
+    assert listed == [(origin, first["id"], {"try": 3}), (origin, second["id"], {})]
+    assert replay_letters(harness, task, "s1", [first, second], again=0) == "succeeded"
+    assert list_dead_letters(facts) == []
+
+
 def run_again(harness: CoreHarness, task: str, run: str, letters: tuple[DeadLetter, ...]) -> list[str]:
     """Run the task once more. Returns the ids of the letters that are listed then."""
     harness.send_command(task, "run", run=run)

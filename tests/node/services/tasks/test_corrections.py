@@ -130,3 +130,55 @@ async def test_a_task_to_format_may_be_malformed_but_not_huge(client: AsyncClien
     assert (await client.request("POST", "/v1/tasks/format", dict[str, Any], json=body))["task"] == body
     with pytest.raises(ProblemError, match="too long"):
         await client.request("POST", "/v1/tasks/format", dict[str, Any], json={"list": [1] * 100_000})
+
+
+async def test_a_letter_that_is_rejected_again_keeps_its_correction_and_its_masks(
+    node: RunningNode, client: AsyncClient, database: ScratchDatabase
+) -> None:
+    database.run("CREATE TABLE people (id int, age int CHECK (age > 0), email text)")
+    rows = '{"id": 1, "age": "1", "email": "ann@example.com"}\n{"id": 2, "age": "x", "email": "bob@example.com"}\n'
+    (node.root / "people.jsonl").write_text(rows)
+    steps = [{"plugin": "fields", "types": {"age": "int32"}}, {"plugin": "fields", "mask": {"email": "redact"}}]
+    spec = make_task("people", database, source={"plugin": "jsonl", "path": "people.jsonl"}, transform=steps)
+    spec["sink"] |= {"table": "people", "mode": "append"}
+    await client.submit_task(spec)
+    await run_action(client, "people", "run")
+    [first] = (await client.list_dead_letters("people")).items
+
+    await run_action(client, "people", "retry", letters=[{"id": first.id, "set": {"age": "-5"}}])
+    [second] = (await client.list_dead_letters("people")).items
+    assert (second.id, second.run, second.record) == (first.id, first.run, first.record | {"age": "-5"})
+    assert (second.step.split()[0], second.column) == ("sink", "age")
+    assert "people_age_check" in second.reason
+    assert "bob@" not in repr([second, await client.list_errors("people")])
+
+    # The record as it was first shown must still pass all transforms.
+    await run_action(client, "people", "retry", letters=[{"id": first.id, "record": first.record | {"age": "5"}}])
+    assert not (await client.list_dead_letters("people")).items
+    stored = database.fetch_rows("SELECT age, email FROM people ORDER BY id")
+    assert [row["age"] for row in stored] == [1, 5]
+    assert "@example" not in repr(stored)
+
+
+@pytest.mark.parametrize("wrong", ["-1", "abc"], ids=["constraint", "type"])
+async def test_a_letter_whose_row_has_a_newer_version_is_called_outdated(
+    client: AsyncClient, database: ScratchDatabase, wrong: str
+) -> None:
+    database.run(
+        "CREATE TABLE stock (id int PRIMARY KEY, units text, version int)",
+        f"INSERT INTO stock VALUES (1, '{wrong}', 1), (2, '{wrong}', 2), (3, '3', 3)",
+        "CREATE TABLE stock_copy (id int PRIMARY KEY, units int CHECK (units > 0), version int)",
+    )
+    name = f"stock{wrong}"
+    spec = make_task(name, database, mode="incremental", incremental={"field": "version"})
+    spec["source"]["table"], spec["sink"]["table"] = "stock", "stock_copy"
+    await client.submit_task(spec)
+    await run_action(client, name, "run")
+    database.run("UPDATE stock SET units = '1', version = 4 WHERE id = 1")
+    await run_action(client, name, "run")
+
+    await run_action(client, name, "retry", dead_letters=True)
+    letters = {letter.record["id"]: letter for letter in (await client.list_dead_letters(name)).items}
+    assert {key: letter.code == "outdated" for key, letter in letters.items()} == {1: True, 2: False}
+    assert "newer version of this row, by version" in letters[1].reason
+    assert database.fetch_rows("SELECT units FROM stock_copy ORDER BY id") == [{"units": 1}, {"units": 3}]
