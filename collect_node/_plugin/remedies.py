@@ -43,6 +43,9 @@ TASK_WORDING = {
 }
 """The name of a phrase -> its template, for the user of a task. Other interfaces replace some, and add their own."""
 
+WIDEN_RANGE = "widen the task's range to all rows that the sink must keep"
+"""What precedes the full refresh of a task with a range. Its earlier ranges and backfills are not collected again."""
+
 wording = collections.ChainMap(TASK_WORDING)
 """The wording of this process."""
 
@@ -123,6 +126,7 @@ class Rerun(msgspec.Struct, frozen=True):
         at_site: It applies to one site.
         is_whole: It cannot be limited to a table.
         target: The id of the only target to which it applies.
+        has_range: The task has a `[range]`, so a full refresh would drop the rows of its earlier ranges.
 
     """
 
@@ -132,13 +136,14 @@ class Rerun(msgspec.Struct, frozen=True):
     at_site: bool = False
     is_whole: bool = False
     target: str = ""
+    has_range: bool = False
 
     def narrow(self, table: str, *, at_site: bool = False) -> "Rerun":
         """Limit a full refresh to one table; "" stands for all."""
         if self.is_whole or self.name != FULL_REFRESH:
             return self
         tables = self.tables or ((table,) if table else ())
-        return Rerun(self.name, self.task, tables, self.at_site or at_site)
+        return msgspec.structs.replace(self, tables=tables, at_site=self.at_site or at_site)
 
     @property
     def command(self) -> str:
@@ -147,7 +152,8 @@ class Rerun(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         values = {**self._list_arguments(), "command": self.command}
-        return str(Phrase(self.name if self.name in wording else "rerun", values=values))
+        text = str(Phrase(self.name if self.name in wording else "rerun", values=values))
+        return f"{WIDEN_RANGE}, and {text}" if self.has_range and self.name == FULL_REFRESH else text
 
     def _list_arguments(self) -> dict[str, str]:
         option = "" if self.name == "run" else f" --{self.name}"

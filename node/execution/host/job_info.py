@@ -276,14 +276,15 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if self.job.target and not all_targets and action != "accept-new":
             return Rerun(action, f"{task}{tenant}", is_whole=True, target=self.job.target)
         at_site = spec.tenant == UPSTREAM and action != "accept-new"
-        return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site)
+        has_range = spec.range is not None
+        return Rerun(action, f"{task}{tenant}", (stream,) if stream else (), at_site, has_range=has_range)
 
     def suggest_reload(self) -> Rerun:
         """Return the remedy that reads all rows again: `--reload` if all sinks upsert, otherwise a full refresh.
 
-        A sink that appends would get each row twice from `--reload`.
+        A sink that appends would get each row twice from `--reload`, and a task with a range cannot be reloaded.
         """
-        if all(sink.get("mode") == "upsert" for sink in self.spec.sink):
+        if self.spec.range is None and all(sink.get("mode") == "upsert" for sink in self.spec.sink):
             return self.suggest_rerun("reload")
         return self.suggest_rerun(stream=self.stream_name)
 

@@ -193,8 +193,6 @@ def _add_remedies(
         sentences.append(f"To append the rows after that, {explanation.repair}")
     elif info.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
-        if spec.mode == "range":
-            refresh = "collect the task's current range again and delete the rows of all other ranges"
         sentences.append(f"To {refresh}, {info.suggest_rerun(stream=info.stream_name)}")
         if info.job.past and info.job.past.accept_sink and generation > info.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
