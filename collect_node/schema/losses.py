@@ -20,6 +20,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
             rows.
         alternative: Another action that keeps the data, if there is one.
         can_reload: Whether that action is a reload by key, which `reload=True` chooses.
+        is_certain: False if the action may well destroy nothing, and the mesh only cannot rule it out.
 
     """
 
@@ -28,6 +29,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
     rows: int | None = None
     alternative: str | None = None
     can_reload: bool = False
+    is_certain: bool = True
 
 
 def describe_losses(losses: Iterable[Loss]) -> str:

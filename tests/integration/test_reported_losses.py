@@ -238,8 +238,9 @@ async def test_the_last_file_wins_and_a_replay_asks(client: AsyncClient, node: R
     source = {"plugin": "jsonl", "path": "day?.jsonl"}
     task = await run_task(client, source=source, sink=sink | {"types": {"day": "integer"}}, limits={"shards": 8})
     assert query_sqlite(node, "days.db", "SELECT day, count(*) FROM t GROUP BY day") == [(3, 3600), (4, 400)]
-    with pytest.raises(ProblemError, match="could overwrite newer rows"):
+    with pytest.raises(ProblemError, match=r"could overwrite newer rows.*nothing is lost unless") as refused:
         await client.control_task(task.id, "retry", {"dead_letters": True})
+    assert [loss.is_certain for loss in refused.value.problem.losses] == [False]
     await client.control_task(task.id, "retry", {"dead_letters": True}, yes=True)
 
 

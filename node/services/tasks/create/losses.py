@@ -338,6 +338,8 @@ class TaskLosses:
                 effect=f"{self._name} upserts without a cursor field, so its dead letters could overwrite newer rows",
                 tables=self._name_tables(unordered, self._spec),
                 rows=count,
+                alternative="nothing is lost unless the sink has a newer row with the same key",
+                is_certain=False,
             )
         ]
 
