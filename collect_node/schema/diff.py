@@ -54,6 +54,7 @@ class StreamDiff(msgspec.Struct, kw_only=True):
         superseded: The number of earlier versions of rows, if the task appends.
         examples: A few of the rows that are counted in `kept` and `unsettled`.
         losses: What a repair would destroy. If there are any, the table is repaired only with a confirmation.
+        repair_obstacle: Why the rows that differ cannot be repaired, and what to do instead. It is empty if they can.
 
     """
 
@@ -79,6 +80,7 @@ class StreamDiff(msgspec.Struct, kw_only=True):
     superseded: int = 0
     examples: list[RowDifference] = []
     losses: list[Loss] = []
+    repair_obstacle: str = ""
 
     @property
     def remaining(self) -> int:
@@ -96,7 +98,7 @@ class DiffResult(msgspec.Struct, kw_only=True):
         companion: The id of the hidden task that runs the comparison, and has its shards and its log.
         state: `"running"` until it ends. Then it is `"different"` if any row still differs, or else `"incomplete"` if
             something was not compared, or else `"repaired"` or `"equal"`.
-        quick: Whether values are compared only where the numbers of rows differ.
+        quick: Whether values are compared only where the numbers of rows differ, or where they differed before.
         repair: Whether the rows that differ are rewritten.
         scheduled: Whether the task's `[diff]` schedule has started it.
         started_at: When it started.

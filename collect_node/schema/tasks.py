@@ -369,6 +369,7 @@ class Task(msgspec.Struct, kw_only=True):
         batch: The name of the batch that it belongs to.
         label: What it fetches, in a few words and without credentials, such as `api.example.org/orders?page=7`.
         started_runs: In the response to a run with several due times, the ids of all its runs, oldest first.
+        can_compare: Whether its copy can be compared with its source. It is filled only when a single task is read.
 
     """
 
@@ -417,6 +418,7 @@ class Task(msgspec.Struct, kw_only=True):
     batch: str | None = None
     label: str = ""
     started_runs: list[str] = []
+    can_compare: bool | None = None
 
     @property
     def description(self) -> str:

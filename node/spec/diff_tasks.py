@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from collect_node._plugin.copies import HISTORY_OBSTACLE
 from collect_node._plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REPAIRED
+from collect_node._plugin.remedies import WIDEN_RANGE
 from collect_node.plugin import Comparable, Repairable, Source
 from collect_node.schema.spec import DiffSpec, Expectations, Limits, PluginTable, Retry, TaskSpec
 from node.spec.due import uses_due
@@ -133,11 +134,22 @@ def explain_incomparable_sinks(spec: TaskSpec, registry: Registry, *, repair: bo
             return ""
         reason = explain_incomparable_sink(table, registry, changes=source.captures_changes)
         if not reason and repair and not traits.has(Repairable):
-            reason = "it cannot repair single rows; leave out repair, and replace the copy with a full refresh"
+            widen = f"{WIDEN_RANGE}, " if spec.range else ""
+            reason = f"it cannot repair single rows; leave out repair, {widen}and replace the copy with a full refresh"
         if not reason:
             return ""
         reasons.append(f"sink {table['plugin']}: {reason}")
     return "; ".join(dict.fromkeys(reasons))
+
+
+def explain_incomparable_task(spec: TaskSpec, registry: Registry, *, repair: bool = False) -> str:
+    """Say why a task cannot be compared with its copy, or with `repair` repaired. Returns "" if it can."""
+    if spec.has_one_result:
+        return "its targets are written as one result"
+    if is_diff_task(spec):
+        return f"it only compares the task {read_comparison(spec).task}"
+    reason = explain_incomparable(registry.find_source(spec.source["plugin"]) or Source)
+    return reason or explain_incomparable_sinks(spec, registry, repair=repair)
 
 
 def read_comparison(spec: TaskSpec) -> Comparison:

@@ -207,8 +207,8 @@ async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Re
     await task.client.run({"name": "hot", "source": source, "sink": sink})
     await task.change_source("UPDATE hot SET n = 1")
     async with keep_writing(task):
-        assert list_rows(await task.client.diff("hot")) == {("", "changed", 0, "n")}
         assert (await task.client.diff("hot", quick=True)).rows == 0  # the servers have counted
+        assert list_rows(await task.client.diff("hot")) == {("", "changed", 0, "n")}
     node = task.mesh.nodes[0]
     headers = {"Authorization": f"Bearer {(node.data / 'api.token').read_text().strip()}"}
     async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers) as response:

@@ -42,7 +42,9 @@ def compare_task(
         RepeatedOption,
         Parameter(name=["--stream", "--table", "-t"], help="A table to compare; by default all. Wildcards work."),
     ] = (),
-    quick: Annotated[Flag, Parameter(help="Compare values only where the numbers of rows differ.")] = False,
+    quick: Annotated[
+        Flag, Parameter(help="Compare values only where the numbers of rows differ, or rows differed before.")
+    ] = False,
     repair: Annotated[Flag, Parameter(help="Rewrite the rows that differ.")] = False,
     rate: Annotated[str | None, Parameter(help="The most rows to read from the source, such as 50000/s.")] = None,
     site: Annotated[str | None, Parameter(help="For a task with `sites`: compare only this site.")] = None,
@@ -176,7 +178,7 @@ def print_results(results: Sequence[DiffResult], output: Output) -> int:
         if streams:
             print(*map(sanitize_text, _format_streams([(label, stream) for label, _, stream in streams])), sep="\n")
         if any(result.quick for result in results):
-            print("note: values were compared only where the numbers of rows differ")
+            print("note: values were compared only where the numbers of rows differ, or rows differed before")
     elif output == "json":
         print_result(results[0] if len(results) == 1 else results, [], output)
     else:

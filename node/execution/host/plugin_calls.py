@@ -289,6 +289,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
         request: Identifies the copy in place of `created_ms`, if the two addresses of a `collect copy` are compared.
         load_ms: The `InternalContext.load_time` of the last successful or partial run; 0 if it is unknown.
         sites: For a task with `sites`, the state at each site that runs it, by the name of the site.
+        differing: For a quick comparison, the streams in which rows differed when they were last compared.
 
     """
 
@@ -309,6 +310,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     request: str | None = None
     load_ms: int = 0
     sites: dict[str, str] = {}
+    differing: list[str] = []
 
     @property
     def run_policy(self) -> RunPolicy:

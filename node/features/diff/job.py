@@ -218,7 +218,9 @@ class DiffJob:
     async def _compare_shard(self, subject: Subject, rows: StreamRows, shard: ShardPlan, result: StreamDiff) -> None:
         part = RowSelection(above=shard.end.get("above"), up_to=shard.end.get("up_to"))
         size = shard.end["bytes"]
-        if subject.comparison.quick:
+        if subject.comparison.quick and result.name in subject.task.differing:  # equal counts would not settle that
+            result.notes.append("its values were compared too, because they differed in an earlier comparison")
+        elif subject.comparison.quick:
             result.rows = await rows.count_source(part)
             result.sink_rows = await rows.count_sink(part)
             if result.rows == result.sink_rows and not rows.rejected[0]:
@@ -233,6 +235,7 @@ class DiffJob:
             if passes >= MAX_PASSES:
                 raise Permanent("too many rows kept changing; try again when the source is less busy", code="busy")
 
+        result.repair_obstacle = rows.repair_obstacle if result.remaining else ""
         result.rejected = checker.rejected[0]
         result.newer = checker.newer
         result.notes += _explain_result(subject, rows, result, checker.rejected[1])

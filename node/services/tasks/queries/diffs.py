@@ -9,7 +9,6 @@ import msgspec
 from aiohttp import web
 
 from collect_node.grouping import sum_pairs
-from collect_node.plugin import Source
 from collect_node.schema.diff import DiffResult, DiffState, StreamDiff
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Name, PerSecond
@@ -38,9 +37,7 @@ from node.spec.diff_tasks import (
     SCHEDULED,
     Comparison,
     build_diff_task,
-    explain_incomparable,
-    explain_incomparable_sinks,
-    is_diff_task,
+    explain_incomparable_task,
     parse_part,
     read_comparison,
 )
@@ -53,6 +50,8 @@ from state.commands import COMMAND_TYPES, StartRun
 from state.facts import FIRST_RUN, split_shard_key
 
 _CHANGE: dict[str, Any] = {"role": "operator", "scope": "tenant", "problems": (404, 409, 503, 507)}
+MAX_RECALLED_COMPARISONS = 10
+"""How many earlier comparisons a quick one searches for differences. Each of its shards reads all their shards."""
 _COUNTS = [field.name for field in msgspec.structs.fields(StreamDiff) if field.type is int and field.name != "sink"]
 
 
@@ -198,17 +197,12 @@ class TaskDiffs:
         spec = task.effective.spec
         if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
-        elif spec.has_one_result:
-            reason = "its targets are written as one result"
-        elif spec.targets is not None and not comparison.target:
+        elif spec.targets is not None and not (comparison.target or spec.has_one_result):
             reason = "its targets are compared one at a time; name one with --target"
         elif spec.targets is None and comparison.target:
             reason = "it has no [targets]; leave out --target"
-        elif is_diff_task(spec):
-            reason = f"it only compares the task {read_comparison(spec).task}"
         else:
-            reason = explain_incomparable(self._registry.find_source(spec.source["plugin"]) or Source)
-            reason = reason or explain_incomparable_sinks(spec, self._registry, repair=comparison.repair)
+            reason = explain_incomparable_task(spec, self._registry, repair=comparison.repair)
         if reason:
             raise build_refusal(409, "not-comparable", f"the task cannot be compared: {reason}")
 
@@ -265,10 +259,29 @@ class TaskDiffs:
             )
 
         described = _describe_task(store.open_task(call.id), call.stream, self._registry)
+        if call.stream is not None:
+            described.differing = _list_unsettled_streams(store, task)
         if task.effective.spec.sites is not None and call.stream is None:
             sites = await store.driver.rpc.call_local(ListSites(tasks=[call.id]))
             described.sites = {site.name: site.state for site in sites}
         return described
+
+
+def _list_unsettled_streams(store: TaskStore, task: TaskReader) -> list[str]:
+    """List the streams whose rows differed when they were last compared, if a quick comparison is running."""
+    diff_tasks = [found for kind in (REQUESTED, SCHEDULED) if (found := find_diff_task(store, task, kind))]
+    running = (diff_task for diff_task in diff_tasks if diff_task.get_state()[0] in ("pending", "running"))
+    if not any(read_comparison(diff_task.effective.spec).quick for diff_task in running):
+        return []
+
+    ended = [(diff_task, run) for diff_task in diff_tasks for run in diff_task.list_runs() if run.state in TERMINAL]
+    ended.sort(key=lambda pair: pair[1].started_at or "")
+    differs = dict[tuple[str, int, str], bool]()
+    for diff_task, run in ended[-MAX_RECALLED_COMPARISONS:]:
+        for stream in _describe_diff(task, diff_task, run, keys=False).streams:
+            if stream.state != "incomplete":
+                differs[stream.name, stream.sink, stream.site] = stream.state == "different"
+    return sorted({name for (name, _, _), is_different in differs.items() if is_different})
 
 
 def _list_known_losses(task: TaskReader, diff_task: TaskReader, comparison: Comparison) -> list[Loss]:
@@ -421,6 +434,7 @@ def _add_result(total: StreamDiff, part: StreamDiff, *, keys: bool) -> None:
     total.losses = _add_losses([*total.losses, *part.losses])
     total.notes = list(dict.fromkeys([*total.notes, *part.notes]))
     total.error = total.error or part.error
+    total.repair_obstacle = total.repair_obstacle or part.repair_obstacle
     total.truncated = total.truncated or part.truncated
 
 

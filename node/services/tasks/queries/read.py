@@ -58,6 +58,7 @@ from node.services.tasks.queries.site_summaries import add_site_summaries
 from node.services.tasks.storage.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore
 from node.spec.check import may_have_time_placeholder
+from node.spec.diff_tasks import explain_incomparable_task
 from node.spec.due_rules import list_misspelling_warnings
 from node.spec.endpoints import add_endpoints
 from plugins.catalog.registry import Registry
@@ -331,6 +332,7 @@ class TaskReads:
 
         task = describe_with_streams(reader, run)
         task.recent_runs = reader.list_recent_outcomes()
+        task.can_compare = not explain_incomparable_task(reader.effective.spec, self.host.mesh_registry)
         if task.run:
             task.warnings += task.run.warnings
         task.warnings += list_abandoned_runs(reader, self.host.mesh_registry)
