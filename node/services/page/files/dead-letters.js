@@ -3,7 +3,7 @@
 import { button } from './act.js';
 import { get, taskPath } from './api.js';
 import {
-  correctGroup, correctLetter, discardLetters, downloadLetters, isTable, replayGroup,
+  correctGroup, correctLetter, discardLetters, downloadLetters, isOutdated, isTable, replayGroup,
 } from './dead-letter-actions.js';
 import { h } from './dom.js';
 import { card, count, emptyState, number, pageTitle, state, table, when } from './show.js';
@@ -48,7 +48,7 @@ export async function renderTaskLetters({ task, query }) {
   const chosen = groups.find(({ cause }) => cause === query.get('cause'));
   if (chosen) return renderWholeGroup(task, chosen, query.get('cursor'));
   const all = { count: task.dead_letters };
-  const canReplay = groups.every((group) => group.canReplay);
+  const canReplay = groups.some((group) => group.canReplay);
   const actions = groups.length > 1 && [
     canReplay && button('Replay all', () => replayGroup(task, all), { role: 'operator' }),
     button('Download all', () => downloadLetters(task)),
@@ -70,7 +70,7 @@ async function readGroups(task) {
   return groups.map((group) => ({
     ...group,
     mirror: mirrors.find(({ name }) => name === group.stream) ?? mirrors[0],
-    canReplay: !mirrors.length && !task.targets,
+    canReplay: !mirrors.length && !task.targets && !isOutdated(group),
   }));
 }
 
@@ -87,12 +87,14 @@ async function renderWholeGroup(task, group, cursor) {
 function renderGroup(task, group, letters, footer = renderMoreLink(task, group, letters)) {
   const title = h('span.task-name', null,
     h('span', null, nameStream(task, group.stream), group.column && [h('span.quiet', null, ' › '), group.column]),
-    state('warning', count(group.count, 'row')));
+    state('warning', count(group.count, isOutdated(group) ? 'outdated row' : 'row')));
   const step = group.step.replace(/^sink .*/, 'sink');
-  const origin = [`Rejected by the ${step}${group.count > 1 ? ', most recently' : ''} `, when(group.last_at), '.'];
+  const verdict = isOutdated(group) ? 'Found outdated' : `Rejected by the ${step}`;
+  const origin = [`${verdict}${group.count > 1 ? ', most recently' : ''} `, when(group.last_at), '.'];
   return h('section.card', { 'data-key': group.cause },
     renderCardTitle(title, origin, renderGroupButtons(task, group)),
     h('p.letter-reason', null, renderSentence(group.reason)),
+    isOutdated(group) && h('p.quiet', null, 'The sink keeps the newer version. You can discard these.'),
     group.mirror && h('p.quiet', null,
       'A replay could overwrite newer rows of this copy. Remove the cause, reload the table, then discard these.'),
     task.targets && h('p.quiet', null, 'Remove the cause, reload the target, then discard these.'),

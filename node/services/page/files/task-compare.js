@@ -3,9 +3,10 @@
 import { button, confirmed } from './act.js';
 import { hasRole, post, remove, taskPath } from './api.js';
 import { h } from './dom.js';
-import { bar, card, count, emptyState, number, state, table, when } from './show.js';
+import { bar, card, count, emptyState, number, prose, state, table, when } from './show.js';
 import {
-  escapePattern, formatValue, nameStream, readComparison, renderCardTitle, renderSentence, saveFile, taskAddress,
+  canCompare, escapePattern, formatValue, nameStream, readComparison, renderCardTitle, renderSentence, saveFile,
+  taskAddress,
 } from './task-parts.js';
 
 const MAX_ROWS = 100;
@@ -26,6 +27,7 @@ const EXPLAINED = {
 
 const sum = (streams, measure) => streams.reduce((total, stream) => total + measure(stream), 0);
 const countRemaining = (stream) => stream.missing + stream.extra + stream.changed + stream.rejected - stream.repaired;
+const canRepair = (stream) => countRemaining(stream) > stream.rejected && !stream.repair_obstacle;
 
 function renderOutcome(streams, isQuick) {
   const worst = ['different', 'running', 'incomplete', 'repaired', 'equal']
@@ -51,6 +53,10 @@ export function renderStreamOutcome(task, comparison, name) {
 /** Show the latest comparison of a task. */
 export async function renderComparison({ task }) {
   const comparison = await readComparison(task);
+  if (!comparison && !canCompare(task)) {
+    const text = 'A comparison needs a source that can be read again in full, and a sink that can be read back.';
+    return card(null, emptyState('search', 'This task cannot be compared', text));
+  }
   if (!comparison) {
     const text = 'A comparison reads the source and the copy, and lists each row that differs. It changes nothing.';
     const advice = hasRole('operator') ? '' : ' Ask an operator to start one.';
@@ -69,6 +75,7 @@ export async function renderComparison({ task }) {
 const startComparison = (task, options) => post(taskPath(task.id, 'diff'), options);
 
 function renderStartButtons(task, kind = '') {
+  if (!canCompare(task)) return [];
   if (task.targets) return [h('a.button', { href: taskAddress(task, 'targets') }, 'Choose a target')];
   return [
     button('Compare all rows', () => startComparison(task, {}), { kind, role: 'operator' }),
@@ -77,7 +84,7 @@ function renderStartButtons(task, kind = '') {
 }
 
 async function repairRows(task, comparison) {
-  const names = comparison.streams.filter(countRemaining).map(({ name }) => name).filter(Boolean);
+  const names = comparison.streams.filter(canRepair).map(({ name }) => name).filter(Boolean);
   const question = 'Repair the copy? The rows are compared again. Those that differ are rewritten from the source, '
     + 'and rows that should not be in the copy are deleted. The source is not changed.';
   if (!(await confirmed(question, 'Repair the copy'))) return;
@@ -103,7 +110,7 @@ function renderVerdict(task, comparison) {
     return renderCardTitle(title, `${count(comparison.rows, 'row')} read so far.`, !comparison.scheduled && stop);
   }
   const scope = comparison.quick ? 'Counted' : `Compared ${count(comparison.rows, 'row')}`;
-  const repair = comparison.state === 'different'
+  const repair = canCompare(task) && comparison.streams.some(canRepair)
     && button('Repair', () => repairRows(task, comparison), { kind: 'primary', role: 'operator' });
   return renderCardTitle(title, [`${scope} `, when(comparison.finished_at), '.'], repair, renderStartButtons(task));
 }
@@ -115,7 +122,10 @@ function labelStream(task, { name, sink, site }) {
 
 function listRemarks(stream) {
   const explained = Object.entries(EXPLAINED).filter(([kind]) => stream[kind] > 0);
-  return [stream.error, ...explained.map(([kind, text]) => `${number(stream[kind])} ${text}`), ...stream.notes];
+  const obstacle = stream.repair_obstacle;
+  const isUnsaid = obstacle && !stream.notes.some((note) => note.endsWith(obstacle)); // a repair has noted it
+  const counts = explained.map(([kind, text]) => `${number(stream[kind])} ${text}`);
+  return [stream.error, ...counts, ...stream.notes, isUnsaid && `it cannot be repaired: ${obstacle}`];
 }
 
 function renderStreamResults(task, comparison) {
@@ -125,7 +135,7 @@ function renderStreamResults(task, comparison) {
     cells: [
       [
         h('b', null, labelStream(task, stream)),
-        listRemarks(stream).filter(Boolean).map((remark) => h('small.below', null, remark)),
+        listRemarks(stream).filter(Boolean).map((remark) => h('small.below', null, prose(remark))),
       ],
       renderOutcome([stream], comparison.quick),
       number(stream.rows),

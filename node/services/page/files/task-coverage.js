@@ -77,10 +77,10 @@ function toLocalInput(instant) {
 }
 
 /** Make the input for a bound. `read` returns its value; one that was not edited keeps all its digits. */
-function makeBoundInput(bound) {
+function makeBoundInput(name, bound) {
   const input = isInstant(bound)
-    ? h('input', { type: 'datetime-local', step: 1, required: true, value: toLocalInput(bound) })
-    : h('input', { required: true, value: formatValue(bound) });
+    ? h('input', { name, type: 'datetime-local', step: 1, required: true, value: toLocalInput(bound) })
+    : h('input', { name, required: true, value: formatValue(bound) });
   const initial = input.value;
   const read = () => {
     if (input.value === initial) return bound;
@@ -90,7 +90,7 @@ function makeBoundInput(bound) {
 }
 
 async function backfillGap(task, field, gap) {
-  const [from, to] = [makeBoundInput(gap.from), makeBoundInput(gap.to)];
+  const [from, to] = [makeBoundInput('from', gap.from), makeBoundInput('to', gap.to)];
   const zone = isInstant(gap.from) ? ', in your time zone' : '';
   const content = [
     h('p.quiet', null, `A run collects the missing rows whose ${field} lies between these values${zone}. `,
@@ -98,7 +98,10 @@ async function backfillGap(task, field, gap) {
     h('label', null, 'From (included)', from.input),
     h('label', null, 'Up to (not included)', to.input),
   ];
-  if (!(await openDialog('Backfill a range', content, { yes: 'Start the backfill', no: 'Go back' }))) return;
-  await post(taskPath(task.id, 'backfill'), { from: from.read(), to: to.read() });
-  say('The backfill has started.');
+  const submit = async () => {
+    await post(taskPath(task.id, 'backfill'), { from: from.read(), to: to.read() });
+    say('The backfill has started.');
+  };
+  const refused = 'The backfill was not started';
+  await openDialog('Backfill a range', content, { yes: 'Start the backfill', no: 'Go back', submit, refused });
 }

@@ -45,6 +45,9 @@ export function nameStream({ spec: { source = {} } }, name) {
   return names.find((each) => each && typeof each === 'string');
 }
 
+/** Check whether the copy of a task can be compared with its source. A node of an older version does not say. */
+export const canCompare = (task) => task.can_compare !== false;
+
 /** Read the latest comparison of a task. Resolves to null if it was never compared. */
 export const readComparison = (task, query = {}) => get(taskPath(task.id, 'diff'), { ...query, optional: true });
 

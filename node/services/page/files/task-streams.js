@@ -9,7 +9,7 @@ import {
 import { renderCopyAge } from './task-cells.js';
 import { renderStreamOutcome } from './task-compare.js';
 import {
-  nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
+  canCompare, nameStream, readComparison, reloadStream, renderBound, renderCardTitle, renderSentence, taskAddress,
 } from './task-parts.js';
 
 const READ_MODES = { full: 'Everything', incremental: 'New rows', range: 'A range', changes: 'The change log' };
@@ -48,7 +48,7 @@ export function renderStreamTable(task, streams, comparison) {
     ['Data as of'],
     hasCursors && ['Cursor', 'wide'],
     ['Schema', 'wide'],
-    ['Last comparison', 'wide'],
+    canCompare(task) && ['Last comparison', 'wide'],
     ['', 'number wide'],
   ];
   const rows = streams.toSorted((one, other) => isSkipped(one) - isSkipped(other)).map((stream) => ({
@@ -69,7 +69,7 @@ function listCells(task, stream, comparison, hasCursors) {
     renderCopyAge(stream),
     ...(hasCursors ? [renderCursor(stream) ?? '–'] : []),
     h('a', { href: address }, changes ? count(changes, 'change') : 'Columns'),
-    renderStreamOutcome(task, comparison, stream.name),
+    ...(canCompare(task) ? [renderStreamOutcome(task, comparison, stream.name)] : []),
     renderReloadButton(task, stream, 'small'),
   ];
 }
@@ -112,7 +112,7 @@ function renderStream(task, stream, comparison) {
       ['Reads', READ_MODES[stream.mode]],
       ['Writes', [...new Set(stream.write_modes)].map((mode) => WRITE_MODES[mode] ?? mode).join(', ')],
       ['Key', stream.key.join(', ')],
-      ['Last comparison', renderStreamOutcome(task, comparison, stream.name)],
+      ['Last comparison', canCompare(task) && renderStreamOutcome(task, comparison, stream.name)],
       ['Not stored', stream.dead_letters > 0 && renderLetterLink(task, stream)],
     ]));
 }

@@ -47,7 +47,7 @@ function renderNotices(task, why, comparison) {
     task.late_s > 0 && h('p.notice', null, `This run should have ended ${duration(task.late_s)} ago.`),
     comparison?.state === 'different' && h('p.notice.bad', null,
       'The copy differed from the source ', when(comparison.finished_at), '. ',
-      link('compare', 'See the rows'), hasRole('operator') && ', and repair them or compare again.'),
+      link('compare', 'See the rows')),
     task.dead_letters > 0 && h('p.notice', null,
       `${count(task.dead_letters, 'row')} could not be stored, and ${lost} missing from the sink. `,
       link('dead-letters', 'See the dead letters')),

@@ -5,7 +5,7 @@ import { Problem, get, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { capitalize, card, count, nameHost, number, state, table, when } from './show.js';
 import { isStreaming } from './task-cells.js';
-import { renderBound, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
+import { canCompare, renderBound, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
 import { changeQuery, renderChip, renderPaging, renderSearch } from './tasks.js';
 
 const PAGE_SIZE = 50;
@@ -49,7 +49,7 @@ const renderControls = (task, { id, state: word }) => {
   return h('div.actions', null,
     word === 'gone' && eraser,
     !isStreaming(task) && button('Run', run, small),
-    button('Compare', compare, small),
+    canCompare(task) && button('Compare', compare, small),
     button('Reload', reload, small));
 };
 

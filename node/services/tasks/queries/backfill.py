@@ -9,8 +9,8 @@ from collect_node._data import ordering
 from collect_node._data.spelling import spell_exactly_like
 from collect_node._data.text_times import has_zone
 from collect_node.schema.spec import RangeSpec
-from collect_node.schema.tasks import Coverage
-from node.base.problems import build_refusal
+from collect_node.schema.tasks import Coverage, ProblemItem
+from node.base.problems import Refused, build_refusal
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
 from node.core.task_view import TaskReader
 from node.spec.effective import decode_spec
@@ -61,6 +61,10 @@ def _list_earlier_ranges(reader: TaskReader) -> Iterator[list[Any]]:
     return ([section.from_, section.to] for section in sections if section is not None)
 
 
+def _build_bound_refusal(name: str, detail: str) -> Refused:
+    return build_refusal(409, "range", detail, errors=[ProblemItem(pointer=f"/{name}", message=detail)])
+
+
 def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
     """Return the widest range whose gaps all lie between `low` and `high`. Raises Refused.
 
@@ -72,13 +76,15 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
         low = localize_bound(low, reader.effective.spec.source)
         high = localize_bound(high, reader.effective.spec.source)
 
+    for name, bound in (("from", low), ("to", high)):
+        if ordering.get_domain(bound) != ordering.get_domain(section.from_):
+            example = f"values of {section.field} are like {section.from_!r}"
+            raise _build_bound_refusal(name, f"{name} is {bound!r:.100}, but {example}")
     try:
         start, end = ordering.parse_bounds(low, high)
-        if start[0] != ordering.get_domain(section.from_):
-            raise ValueError(f"from is {low!r:.100}, but values of {section.field} are like {section.from_!r}")
         ordering.split_range(low, high, section.step)
     except ValueError as error:
-        raise build_refusal(409, "range", str(error)) from None
+        raise _build_bound_refusal("to", str(error)) from None
 
     chosen = ordering.from_sort_key(start), ordering.from_sort_key(end)
     covered = [(part[0], part[1]) for part in reader.compute_coverage().covered]
