@@ -32,7 +32,6 @@ TASK_WORDING = {
     "apply-and-retry": "run `collect task apply FILE` and `collect task retry TASK`",
     "reset-state": "`collect state reset`",
     "set-state": "restore the state with `collect state set --file`",
-    "discard-letter": "discard it with `collect task errors --discard`",
     "install": "`collect connectors install {name}`",
     "store-secret": "`collect secrets set`",
     "compare": "`collect diff`",

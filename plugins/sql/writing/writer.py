@@ -25,7 +25,7 @@ from collect_node._data.values import to_json_value
 from collect_node._plugin.changes import CHANGE, CHANGED_AT
 from collect_node._plugin.data import EncodedRows, list_batch_fields
 from collect_node._plugin.notices import as_warning
-from collect_node._plugin.remedies import Phrase, Remedy
+from collect_node._plugin.remedies import Remedy
 from collect_node._plugin.tables import (
     DELETED_AT,
     OnDelete,
@@ -831,8 +831,7 @@ class ShardWriter(SinkPart):
             condition = f"({where.text}) AND {columns[version].quoted} > {placeholder}"
             statement = f"SELECT 1 FROM {self.schemas.quote_table(table)} WHERE {condition}"
             if await db.fetch_rows(statement, *where.values, bound):
-                reason = f"the table has a newer version of this row, by {version}; {Phrase('discard-letter')}"
-                raise Permanent(reason, code="outdated")
+                raise Permanent(f"the table has a newer version of this row, by {version}", code="outdated")
 
     async def _apply_insert(self, write: TableWrite) -> None:
         destination = self._destinations[write.name]

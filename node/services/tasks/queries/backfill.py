@@ -76,10 +76,10 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
         low = localize_bound(low, reader.effective.spec.source)
         high = localize_bound(high, reader.effective.spec.source)
 
-    for name, bound in (("from", low), ("to", high)):
+    for name, word, bound in (("from", "start", low), ("to", "end", high)):
         if ordering.get_domain(bound) != ordering.get_domain(section.from_):
             example = f"values of {section.field} are like {section.from_!r}"
-            raise _build_bound_refusal(name, f"{name} is {bound!r:.100}, but {example}")
+            raise _build_bound_refusal(name, f"the {word} is {bound!r:.100}, but {example}")
     try:
         start, end = ordering.parse_bounds(low, high)
         ordering.split_range(low, high, section.step)

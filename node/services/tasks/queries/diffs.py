@@ -269,7 +269,7 @@ class TaskDiffs:
 
 def _list_unsettled_streams(store: TaskStore, task: TaskReader) -> list[str]:
     """List the streams whose rows differed when they were last compared, if a quick comparison is running."""
-    diff_tasks = [found for kind in (REQUESTED, SCHEDULED) if (found := find_diff_task(store, task, kind))]
+    diff_tasks = list(filter(None, (find_diff_task(store, task, kind) for kind in (REQUESTED, SCHEDULED))))
     running = (diff_task for diff_task in diff_tasks if diff_task.get_state()[0] in ("pending", "running"))
     if not any(read_comparison(diff_task.effective.spec).quick for diff_task in running):
         return []

@@ -68,14 +68,16 @@ def test_a_replay_is_partial_until_no_letter_is_left(harness: CoreHarness) -> No
 
 def test_the_last_correction_outlives_the_runs_that_are_pruned(harness: CoreHarness) -> None:
     harness.core.scheduler.keep_runs = 2
-    task, (first, second) = run_with_two_letters(harness, mode="incremental", incremental={"field": "id"})
+    task, (first, second) = run_with_two_letters(harness)
     submission, place = harness.locate_task(task)
     [origin] = {run for run, _ in list_dead_letters(submission.tasks[place])}
     for number in range(1, 4):
         corrected = first | {"record": {"try": number}}
         assert replay_letters(harness, task, f"r{number}", [corrected], again=1) == "partial"
     for number in range(4, 10):
-        run_again(harness, task, f"r{number}", ())
+        harness.send_command(task, "run", run=f"r{number}")
+        harness.end_job(harness.only_job("plan"), "failed", error="x", code="x", retryable=False)
+        harness.advance()
 
     facts = submission.tasks[place]
     assert "r3" not in facts.runs
