@@ -315,7 +315,9 @@ class DiffSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     schedule: Annotated[
         str | None, about("When to compare: five-field cron, or `every` and a duration.", "0 3 * * *")
     ] = None
-    quick: Annotated[bool, about("`true` compares only the numbers of rows.", True)] = False
+    quick: Annotated[bool, about("`true` compares values only where counts differ, or rows differed before.", True)] = (
+        False
+    )
     repair: Annotated[bool, about("`true` rewrites the rows that differ.", True)] = False
     streams: Annotated[
         list[str], about("Only these tables. Wildcards are allowed.", ["orders", "sales_*"], max_length=200)

@@ -140,14 +140,14 @@ async def test_streams_show_their_rows_schema_and_runs(shop: Shop) -> None:
     await shop.run("shop", "INSERT INTO products VALUES (81, 'Desk', 240, '2024-12-01 09:30Z', 'oak')")
     streams = {stream.name: stream for stream in await shop.client.get_streams("shop")}
     assert {name: stream.rows for name, stream in streams.items()} == {
-        name: len(shop.copy.read_table(name)) + 1
-        for name in TABLES  # the row at the cursor is written again
+        name: len(shop.copy.read_table(name)) + (name == "products")
+        for name in TABLES  # the row at the cursor is written again only beside a new one
     }
     assert [name for name, stream in streams.items() if stream.schema_changes] == ["products"]
     await shop.inspect("task-stream", "Stored as", "#/tasks/shop/streams?name=products")
     await shop.tab.wait_for_text("olumn colour was added")
     await shop.tab.wait_for_text("numeric(10,2)")
-    await shop.inspect("task-streams", "24,001", "#/tasks/shop/streams")
+    await shop.inspect("task-streams", "24,000", "#/tasks/shop/streams")
     first = (await shop.client.list_runs("shop"))[0]
     await shop.inspect("task-run", "orders, publishing", f"#/tasks/shop/runs?run={first.id}")
     shards = await shop.client.list_shards("shop", run=first.id)

@@ -101,10 +101,12 @@ export const confirmed = async (question, yes, no = 'Go back') => {
   return (await openDialog(title, content, { yes, no, danger: true })) !== null;
 };
 
-onLosses(async (text) => {
+onLosses(async (text, losses) => {
+  const isCertain = losses.some((loss) => loss.is_certain !== false);
   const sentences = text.split('\n').map((line) => h('p', null, prose(line)));
   const buttons = { yes: 'Continue', no: 'Go back', danger: true };
-  return (await openDialog('This would destroy data', sentences, buttons)) !== null;
+  const title = isCertain ? 'This would destroy data' : 'This could overwrite newer rows';
+  return (await openDialog(title, sentences, buttons)) !== null;
 });
 
 /**

@@ -65,7 +65,7 @@ const send = async (method, path, headers, body) => {
 
 let confirmLosses = async () => false;
 
-/** Have `listener` ask the user when the node says that a request would destroy data. It gets the node's sentences. */
+/** Have `listener` ask the user when the node says that a request would destroy data. It gets its text and losses. */
 export const onLosses = (listener) => {
   confirmLosses = listener;
 };
@@ -77,7 +77,7 @@ export const ask = async (method, path, body, type = JSON_TYPE, headers = {}) =>
     return await send(method, path, allHeaders, body);
   } catch (error) {
     if (!error.losses?.length) throw error;
-    const isAccepted = await confirmLosses(error.message);
+    const isAccepted = await confirmLosses(error.message, error.losses);
     if (!isAccepted) throw new Problem({ status: error.status, detail: 'Nothing was changed.' });
   }
   return send(method, `${path}${path.includes('?') ? '&' : '?'}yes=true`, allHeaders, body);

@@ -10,7 +10,7 @@ import { renderTaskSites } from './sites.js';
 import { describeSteps, nameTask, renderBatchLink, renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
 import { renderEditor } from './task-edit.js';
-import { hasEnded, saveFile, taskAddress } from './task-parts.js';
+import { canCompare, hasEnded, saveFile, taskAddress } from './task-parts.js';
 import { renderRuns } from './task-runs.js';
 import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
@@ -32,18 +32,20 @@ export async function task({ ref, part, query, mesh, refresh }) {
   const nameNode = (id) => mesh.nodes.find((node) => node.id === id)?.name ?? id;
   const context = { task: current, query, mesh, refresh, nameNode };
   const address = `#/tasks/${encodeURIComponent(ref)}`;
-  return tabs(renderHead(current, mesh), address, part, listParts(current), context);
+  return tabs(renderHead(current, mesh), address, part, listParts(current, part), context);
 }
 
-function listParts({ dead_letters: letters, sites, targets, source }) {
+function listParts(current, chosen) {
+  const { dead_letters: letters, sites, targets, source } = current;
+  const compare = canCompare(current) || chosen === 'compare' ? [['compare', 'Compare', renderComparison]] : [];
   const common = [['log', 'Log', renderLog], ['definition', 'Definition', renderDefinition]];
   if (!source) return [['', 'Summary', renderSummary], ['runs', 'Runs', renderRuns], ...common];
-  if (sites) return [['', 'Sites', renderTaskSites], ['compare', 'Compare', renderComparison], ...common];
+  if (sites) return [['', 'Sites', renderTaskSites], ...compare, ...common];
   return [
     ['', 'Summary', renderSummary],
     targets ? ['targets', 'Targets', renderTaskTargets] : ['streams', 'Tables', renderStreams],
     ['runs', 'Runs', renderRuns],
-    ['compare', 'Compare', renderComparison],
+    ...compare,
     ['dead-letters', ['Dead letters', letters > 0 && h('span.tab-count', null, number(letters))], renderTaskLetters],
     ...common,
   ];
