@@ -27,7 +27,7 @@ from plugins.catalog.capabilities import AnnouncesEnd, CommitsGroups, RunCommit
 Count = Annotated[int, msgspec.Meta(ge=0)]
 MAX_CELLS = 500_000
 MAX_BATCH_BYTES = 16 << 20
-"""Limits of a batch, whatever the task asks for. This source may run in the node's own process."""
+"""Limits of a batch, whatever the task asks for. They bound the memory that it takes in a worker process."""
 
 
 class BenchOptions(PluginOptions, kw_only=True):
