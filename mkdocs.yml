@@ -208,6 +208,9 @@ nav:
   - Reference:
       - Task file: reference/task-file.md
       - Commands: reference/commands.md
+      - HTTP API: reference/http-api.md
+      - Metrics: reference/metrics.md
+      - Error codes: reference/errors.md
       - Types: reference/types.md
       - Types of Python values: reference/python-types.md
       - Guarantees: reference/guarantees.md

@@ -90,6 +90,7 @@ def test_help_and_options_say_table_row_and_sink() -> None:
     spellings = r"```.*?```|`[^`]*`|-stream|\{stream}|\]\(\S*\)|connections streams|next, records, lag"
     other_terms = (
         r"(change|Redis|Singer|Arrow|connector's) stream|streams of an? (Singer|Airbyte|connector)|commit record"
+        r"|Stream the changes|long polls and streams"
     )
     prose = re.sub(f"{spellings}|{other_terms}", "", text)
     old_names = re.finditer(r"\b(stream|record|destination|steward)s?\b", prose, re.IGNORECASE)

@@ -3,6 +3,7 @@
 A page marks such a part with the comments `<!-- generated: NAME -->` and `<!-- end -->`. `NAME` is "task",
 "commands", "node flags", "settings", "plugins", "capabilities", "stores", "types read", "types written",
 "source files", "sink files", "maturity service", "maturity platform", or the kind and name of a plugin: "sink csv".
+The parts "operations", "metrics", "problem codes" and "run codes" have their generators in `tests.tools.references`.
 
 Options that several plugins or commands share are printed once, and the others link to that place.
 """
@@ -36,6 +37,10 @@ from plugins.postgresql import types as postgresql_types
 from plugins.shared.options.decoding import build_schema
 from plugins.shared.options.reference import OptionDoc, TableDoc, describe_tables
 from plugins.sqlite import types as sqlite_types
+from tests.tools.references.errors import render_problem_codes, render_run_codes
+from tests.tools.references.http_api import render_operations
+from tests.tools.references.markdown import format_names, render_table
+from tests.tools.references.metrics import render_metrics
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -139,6 +144,12 @@ HOMES = (
     ),
 )
 """One of these links only to those before it, so that links never form a cycle."""
+GENERATORS = {
+    "operations": render_operations,
+    "metrics": render_metrics,
+    "problem codes": render_problem_codes,
+    "run codes": render_run_codes,
+}
 
 
 def regenerate_page(page: str) -> str:
@@ -146,6 +157,8 @@ def regenerate_page(page: str) -> str:
 
 
 def render_part(name: str) -> str:
+    if name in GENERATORS:
+        return GENERATORS[name]()
     match name.split():
         case ["task"]:
             keys, *sections = describe_tables(build_schema(TaskFile), "")
@@ -157,7 +170,7 @@ def render_part(name: str) -> str:
             return _render_node_flags()
         case ["settings"]:
             rows = [(f"`{setting.key}`", setting.about) for kind in SERVICES for setting in kind.settings]
-            return _render_table(("key", "meaning"), sorted(rows))
+            return render_table(("key", "meaning"), sorted(rows))
         case ["types", direction]:
             return _render_type_tables(reading=direction == "read")
         case ["capabilities"]:
@@ -168,7 +181,7 @@ def render_part(name: str) -> str:
             return _render_plugin_list()
         case ["maturity", kind]:
             marks = [(f"`{key}`", *mark) for key, mark in ENVIRONMENTS[kind].items()]
-            return _render_table((kind, "maturity", "tested"), marks)
+            return render_table((kind, "maturity", "tested"), marks)
         case [role, plugin]:
             return _render_plugin(role, plugin)
     raise ValueError(f"no part of the reference is called {name!r}")
@@ -190,7 +203,7 @@ def _render_type_tables(*, reading: bool) -> str:
         (f"`{kind}`", *(", ".join(list_natives(table, kind)) for table in tables.values()))
         for kind in postgresql_types.TO_NATIVE
     ]
-    return _render_table(("type", *tables), [row for row in rows if any(row[1:])])
+    return render_table(("type", *tables), [row for row in rows if any(row[1:])])
 
 
 # ---- schemas
@@ -300,7 +313,7 @@ def _render_options(options: Sequence[OptionDoc], types: Mapping[str, str]) -> s
         (f"`{option.key}`", types.get(option.table) or _format_type(option), *option[2:4], _select_example(option))
         for option in options
     ]
-    return _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
+    return render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
 
 
 def _select_example(option: OptionDoc) -> str:
@@ -310,16 +323,6 @@ def _select_example(option: OptionDoc) -> str:
 
 def _format_type(option: OptionDoc) -> str:
     return f"[table](#{option.table.replace('.', '')})" if option.table else option.type
-
-
-def _render_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    lines = [head, ["---"] * len(head), *rows]
-    return "\n".join("| " + " | ".join(map(_format_cell, line)) + " |" for line in lines)
-
-
-def _format_cell(text: str) -> str:
-    """A line break would end the table."""
-    return re.sub(r"\s*\n\s*", " ", text)
 
 
 # ---- plugins
@@ -351,13 +354,13 @@ def _render_plugin_list() -> str:
             f"[`{info.name}`]({os.path.relpath(_find_page(f'{info.kind} {info.name}'), DOCS / 'plugins')})",
             info.kind,
             str(info.maturity),
-            _format_names(info.modes),
+            format_names(info.modes),
             info.effect or "",
             info.description,
         )
         for info in _describe_plugins()
     ]
-    return _render_table(("plugin", "is a", "[maturity](#maturity)", "modes", "each row", "does"), rows)
+    return render_table(("plugin", "is a", "[maturity](#maturity)", "modes", "each row", "does"), rows)
 
 
 def _render_capabilities() -> str:
@@ -367,11 +370,11 @@ def _render_capabilities() -> str:
         (
             f"`{capability.__name__}`",
             str(capability.__doc__).partition("\n")[0],
-            _format_names([name for name, traits in sinks.items() if traits.has(capability)]),
+            format_names([name for name, traits in sinks.items() if traits.has(capability)]),
         )
         for capability in SINK_CAPABILITIES
     ]
-    return _render_table(("capability", "what it allows", "sinks"), rows)
+    return render_table(("capability", "what it allows", "sinks"), rows)
 
 
 @functools.cache
@@ -407,12 +410,8 @@ def _render_plugin(role: str, name: str) -> str:
     info = _describe_plugin(role, name)
     link = _relate_link("plugins/README.md#maturity", _find_page(f"{role} {name}"))
     reason = f": tested {info.tested}" if info.maturity != "stable" else ""
-    modes = f" Modes: {_format_names(info.modes)}." if info.modes else ""
+    modes = f" Modes: {format_names(info.modes)}." if info.modes else ""
     return f"[**{str(info.maturity).title()}**]({link}){reason}.{modes}\n\n{options}"
-
-
-def _format_names(names: Sequence[str]) -> str:
-    return ", ".join(f"`{name}`" for name in names)
 
 
 # ---- commands
@@ -478,7 +477,7 @@ def _render_node_flags() -> str:
     rows = [
         (f"`{action.option_strings[-1]} {action.metavar or ''}".rstrip() + "`", action.help or "") for action in actions
     ]
-    return _render_table(("flag", "meaning"), rows)
+    return render_table(("flag", "meaning"), rows)
 
 
 def main() -> None:

@@ -1,7 +1,6 @@
 """Clients of one real node, and a server with two routes of its own for what concerns HTTP alone."""
 
 import ssl
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,23 +11,16 @@ from aiohttp.typedefs import Handler
 from collect_node import AsyncClient
 from collect_node.schema.tasks import Task
 from node.api.app import create_app
-from node.api.openapi import OpenApiRoutes
 from node.api.request import read_body
 from node.api.response import respond_json
-from node.api.route import Route, declare_route, find_routes
+from node.api.route import Route, declare_route
 from node.api.server import HttpServer
 from tests.node.running import RunningNode, node, wait_for_task
+from tests.tools.references.http_api import list_routes
 
 __all__ = ["node"]
 
-_CLASSES = [
-    value
-    for name, module in sorted(sys.modules.items())
-    if name.startswith(("node.services.", "node.features.sites."))
-    for value in vars(module).values()
-    if isinstance(value, type) and value.__module__ == name
-]
-ROUTES = OpenApiRoutes([route for kind in _CLASSES for route in find_routes(kind)], "1").routes
+ROUTES = list_routes()
 """All routes of a node."""
 
 
