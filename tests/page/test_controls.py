@@ -32,10 +32,21 @@ async def test_an_undo_resumes_only_what_the_pause_has_paused(tmp_path: Path) ->
             await tab.click("Pause")
             if not is_marked:
                 await tab.click("Pause all matching tasks")
+            await tab.wait_for_text("1 task paused.")
             await tab.click("Undo: resume")
             await tab.page.locator(".message", has_text="1 task resumed.").get_by_label("Close this message").click()
             states = [(await shop.client.get_task(name)).state for name in ("idle-a", "idle-b")]
             assert states == ["paused", "scheduled"]
+
+        await tab.visit("#/tasks/idle-b")
+        await tab.click("Slow down")
+        await tab.page.fill("dialog input", "3/s")
+        await tab.click("Set the rate")
+        await tab.wait_for_text("1 task set to 3/s.")
+        await shop.client.update_task("idle-b", {"limits": {"rate": 1}})
+        await tab.click("Undo the rate")
+        await tab.wait_for_text("The rate has been changed meanwhile.")
+        assert (await shop.client.get_task("idle-b")).spec["limits"]["rate"] == 1
 
         await tab.page.evaluate("import('/page/act.js').then(({ control }) => control('run', ['idle-a']))")
         await tab.wait_for_text("1 task is paused, so the run waits until you resume.")
@@ -126,6 +137,7 @@ async def test_the_page_reports_a_frozen_node_and_a_lost_answer(tmp_path: Path) 
 
         await tab.page.route("**/v1/tasks/*", lose_answer)
         await tab.click("Slow down")
+        await tab.page.fill("dialog input", "100/s")
         await tab.click("Set the rate")
         await tab.wait_for_text("It is not known whether this was saved.")
         assert (await client.get_task("idle")).spec["limits"]["rate"] == 100

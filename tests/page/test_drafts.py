@@ -113,7 +113,10 @@ async def test_an_edited_task_file_is_kept_without_its_credentials(tab: BrowserT
     assert await read_task_file(tab) == TASK_FILE
     await reload(tab)
     kept = await read_task_file(tab)
-    assert kept == TASK_FILE.replace(f"me:{SECRET}@", "").replace(f"Bearer {SECRET}", "").replace(SECRET, "")
+    assert kept == TASK_FILE.replace(f"me:{SECRET}@", "").replace(f"Bearer {SECRET}", "").replace(
+        f"services/{SECRET}", ""
+    ).replace(SECRET, "")
+    await tab.wait_for_text("without its passwords and tokens. Check it")
 
     await type_task_file(tab, f'{kept}password = "{SECRET}', parses=False)
     await reload(tab)
@@ -123,6 +126,40 @@ async def test_an_edited_task_file_is_kept_without_its_credentials(tab: BrowserT
         await type_task_file(tab, f'[source]\nplugin = "http"\n{spelling}\n')
         await reload(tab)
         assert 'plugin = "http"' in await read_task_file(tab)
+
+
+@pytest.mark.parametrize("secret", [SECRET, "hunter2"])
+async def test_credentials_are_blanked_and_similar_text_is_not(tab: BrowserTab, secret: str) -> None:
+    async def blank(text: str) -> str:
+        return await tab.page.evaluate(
+            "async (text) => (await import('/page/draft-storage.js')).blankTaskFile(text)", text
+        )
+
+    addresses = [f"https://h/x?{name}={secret}" for name in ("auth[token]", "passcode", "pw", "appid", "api%5Fkey")]
+    addresses += [f"me:{secret}@h:1", f"curl -H 'Authorization: Bearer {secret}'", f"host=h password={secret}"]
+    lines = [f'url = "{address}"' for address in addresses] + [
+        f'headers = {{DD-APPLICATION-KEY = "{secret}", X-Session = "{secret}"}}',
+        f'command = ["tool", "--password", "{secret}", "-u", "me:{secret}"]',
+        f'plugin = "webhook"\nurl = "https://h/services/T0/{secret}"',
+        f'path = "a"  # old password: {secret}',
+        f'params = {{anything = "{SECRET}"}}',
+    ]
+    for line in lines:
+        kept = await blank(f"# stays\n[source]\n{line}\n")
+        assert (secret in kept, SECRET in kept, "# stays" in kept) == (False, False, True), line
+
+    harmless = """[source]
+url = "https://h:8443/orders?key=name&since=2024-01-01T00:00:00Z&page_token={cursor}"
+query = "SELECT * FROM users WHERE password = 'x' AND token=5"
+body = {key = "colour"}
+password = {secret = "SHOP_PASSWORD_2024_A1"}
+[[transform]]
+where = "token = 'BTC'"
+rename = {token = "symbol"}
+[sink]
+key = ["id"]
+"""
+    assert await blank(harmless) == harmless
 
 
 async def test_a_key_is_offered_and_the_last_step_tells_the_truth(tab: BrowserTab, client: AsyncClient) -> None:

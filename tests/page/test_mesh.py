@@ -142,7 +142,9 @@ async def throttle_and_drain(tab: BrowserTab, client: AsyncClient) -> None:
     for key in "jjkx":
         await tab.page.keyboard.press(key)
     await tab.wait_for_text("1 marked")
-    await click_through(tab, ("Slow down", "Limit 1 task"), ("Set the rate", "1 task set to 100/s"))
+    await click_through(tab, ("Slow down", "Limit 1 task"))
+    await tab.page.fill("dialog input", "100/s")
+    await click_through(tab, ("Set the rate", "1 task set to 100/s"))
     assert not await unlimited()
     await tab.click("Undo the rate")
     await wait_until(unlimited, "the rate is undone")

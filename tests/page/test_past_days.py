@@ -45,5 +45,16 @@ async def test_a_period_is_run_and_its_failed_day_stays_visible(tmp_path: Path) 
 
             await tab.visit("#/tasks/orders")
             await tab.wait_for_text("collect run orders --due 2026-01-02")
+            await tab.visit("#/tasks")
+            await tab.wait_for_text("past runs failed")
+            assert "healthy" not in await tab.page.inner_text("table")
+
+            days.insert(1, "2026-01-02")
+            (mesh.root / "orders-2026-01-02.csv").write_text("day\n2026-01-02\n")
+            await tab.visit("#/tasks/orders")
+            await tab.click("Retry")
+            await tab.wait_for_text("1 task retried.")
+            await client.wait("orders")
+            await tab.page.locator(".task-head .state", has_text="healthy").wait_for()
             assert tab.complaints == []
         assert query_sqlite(mesh.root / "out.db", "SELECT day FROM orders ORDER BY day") == [(day,) for day in days]

@@ -38,6 +38,7 @@ from node.services.alerts.symptoms import (
     Symptom,
     build_bulk_symptom,
     find_dead_letters,
+    find_failed_past_runs,
     find_symptoms,
     group_symptoms,
     list_bulk_failures,
@@ -282,7 +283,10 @@ class SymptomScanner:
         self._lagging = behind
 
     def _list_symptoms(self, task: LiveTask, rules: Mapping[str, AlertRule], linger: float) -> list[Symptom]:
-        return list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger, settled_ms=self._settled_ms))
+        symptoms = list(find_symptoms(task, rules, now_ms=read_wall_ms(), linger=linger, settled_ms=self._settled_ms))
+        if task.effective.uses_due:
+            symptoms += find_failed_past_runs(task, self._host.mesh_registry)
+        return symptoms
 
     def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""

@@ -19,14 +19,17 @@ from node.base.error_summary import describe_dead_letters, normalize_error
 from node.core.change_view import find_change_position
 from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
+from node.runtime.missing_times import find_missing_times
 from node.services.alerts.settings import AlertRule
 from node.spec.diff_tasks import DIFFERENT, FINDINGS, NOT_COMPARED, is_diff_task_name, read_comparison
 from node.spec.units import format_duration
+from plugins.catalog.registry import Registry
 from sharding.ids import TaskId
 from state import merge
 from state.entries import BulkFailure, SubmissionFacts
 from state.facts import TargetTotals, Totals
 
+FAILED_PAST_RUNS = "runs for past times have failed"
 MAX_EXAMPLES = 10
 MAX_TEXT_LENGTH = 400
 """Maximum characters in a cause."""
@@ -105,6 +108,17 @@ def find_symptoms(
     yield from _find_failures(task, since_ms=now_ms - linger * 1000)
     yield from _find_unusual_runs(task, now_ms=now_ms, linger=linger, settled_ms=settled_ms)
     yield from _apply_rules(task, rules, now_ms)
+
+
+def find_failed_past_runs(task: LiveTask, registry: Registry) -> Iterator[Symptom]:
+    """Report the past due times that have failed, once the alert of a failed last run no longer stands for them."""
+    last = next(reversed(task.past_runs.recent.values()), None)
+    if last is None or last.fact.error or task.desired.deleted:
+        return
+    outcomes = find_missing_times(task, registry).values()
+    if failed := sum(outcome in ("failed", "partial") for outcome in outcomes):
+        text = f"the rows of {format_count(failed, 'past run')} are missing; retry the task"
+        yield _build_symptom(task, "warning", FAILED_PAST_RUNS, text)._replace(alerts=False)
 
 
 def _build_symptom(

@@ -1,6 +1,6 @@
 // What the user does: ask first if it cannot be undone, report the result, and show the new state.
 
-import { Problem, amend, hasRole, onLosses, post, taskPath } from './api.js';
+import { Problem, amend, get, hasRole, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import { describeProblem, drawProblem, drawSubmitForm } from './refusals.js';
 import { capitalize, count, prose } from './show.js';
@@ -120,18 +120,28 @@ export const asked = (question, yes, fields, submit) => {
   return openDialog(question, inputs, { yes, no: 'Go back', submit: (form) => submit(readTexts(form)) });
 };
 
+const getRate = (task) => task.spec.limits?.rate ?? null;
+
+/** Give tasks a rate, unless somebody has changed one since `seen` was read. Resolves to the changed tasks. */
+const replaceRates = async (seen, chooseRate) => {
+  const current = await Promise.all(seen.map(({ id }) => get(taskPath(id))));
+  if (current.some((task, index) => getRate(task) !== getRate(seen[index]))) {
+    throw new Problem({ status: 412, detail: 'The rate has been changed meanwhile. Look at its new value first.' });
+  }
+  return Promise.all(seen.map(({ id }, index) => amend(id, { limits: { rate: chooseRate(index) } })));
+};
+
 /** Ask for a rate limit, and give it to each of these tasks. */
 export const slowDown = async (tasks) => {
-  const getOldRate = (task) => task.spec.limits?.rate ?? null;
   const label = 'Rate, such as 50/s or 600/m. It applies at once. Leave it empty for no limit.';
   const subject = count(tasks.length, 'task');
-  const setRates = (getRate) => Promise.all(tasks.map((task) => amend(task.id, { limits: { rate: getRate(task) } })));
   const submit = async ({ 'limits/rate': rate = null }) => {
-    await setRates(() => Number(rate) || rate);
-    const undo = { label: 'Undo the rate', work: () => setRates(getOldRate) };
+    const changed = await replaceRates(tasks, () => Number(rate) || rate);
+    const undo = { label: 'Undo the rate', work: () => replaceRates(changed, (index) => getRate(tasks[index])) };
     say(`${subject} set to ${rate ?? 'no limit'}.`, { undo });
   };
-  await asked(`Limit ${subject}`, 'Set the rate', [['limits/rate', label, `${getOldRate(tasks[0]) ?? 100}/s`]], submit);
+  const shown = getRate(tasks[0]) === null ? '' : `${getRate(tasks[0])}/s`;
+  await asked(`Limit ${subject}`, 'Set the rate', [['limits/rate', label, shown]], submit);
 };
 
 const confirmCancel = (ids) => {
@@ -174,21 +184,25 @@ export const reportControl = (action, answers, undo) => {
 export const control = async (action, ids, body = {}, unchanged = []) => {
   if (action === 'cancel' && !(await confirmCancel(ids))) return;
   const { failures, answers } = await sendEach(ids, (id) => post(taskPath(id, action), body));
-  const changed = answers.map(({ id }) => id).filter((id) => !unchanged.includes(id));
-  const opposite = changed.length > 0 && OPPOSITE[action];
-  const undo = opposite && { label: `Undo: ${opposite}`, work: () => control(opposite, changed) };
-  reportControl(action, answers, undo);
+  const changed = answers.filter(({ id }) => !unchanged.includes(id));
+  const opposite = OPPOSITE[action];
+  const undo = opposite && { label: `Undo: ${opposite}`, work: () => control(opposite, changed.map(({ id }) => id)) };
+  reportControl(action, changed, undo);
+  if (answers.length > 0 && changed.length === 0) say('Nothing was changed.');
   for (const [mayHaveChanged, group] of Map.groupBy(failures, (failure) => failure.mayHaveChanged)) {
     const outcome = mayHaveChanged ? 'may not have been' : 'could not be';
     say(`${count(group.length, 'task')} ${outcome} ${PAST_TENSE[action]}: ${group[0].message}`, { bad: true });
   }
 };
 
-/** Apply an action to all tasks that match a filter of `/v1/tasks`, and report it. `prepareUndo`: resolves to an undo. */
-export const controlMatching = async (action, filter, prepareUndo) => {
+/**
+ * Apply an action to all tasks that match a filter of `/v1/tasks`, and report it.
+ * `review` resolves to what the node's answer does not tell: `total`, the number of tasks that changed, and `undo`.
+ */
+export const controlMatching = async (action, filter, review) => {
   const { told, warnings = [] } = await post(`/v1/tasks:${action}?${new URLSearchParams(filter)}`);
-  const undo = await prepareUndo?.().catch(() => null); // the action has succeeded all the same
-  say([`${count(told, 'task')} ${PAST_TENSE[action]}.`, ...warnings].join(' '), { bad: warnings.length > 0, undo });
+  const { total = told, undo } = await review?.().catch(() => null) ?? {}; // the action has succeeded all the same
+  say([`${count(total, 'task')} ${PAST_TENSE[action]}.`, ...warnings].join(' '), { bad: warnings.length > 0, undo });
 };
 
 /** Cancel one run of a task. `run`: its id; by default the current one. */

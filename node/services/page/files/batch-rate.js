@@ -25,13 +25,22 @@ function setSharedRate(name, key, setting) {
   return asked(`Slow down the batch ${name}`, 'Set the rate', [['value', label, '']], submit);
 }
 
+/** Resolves to the number of tasks that were changed. */
+async function amendAll(tasks, limits) {
+  const { answers, failures } = await sendEach(tasks, ({ id }) => amend(id, { limits }));
+  const refusal = failures.find(({ status }) => status !== 409); // such a task has ended meanwhile
+  if (refusal) throw refusal;
+  return answers.length;
+}
+
 function setRateOfTasks(name, key, tasks) {
   const submit = async ({ 'limits/rate': rate }) => {
     const limits = { rate_key: key, rate: requireRate(rate, '/limits/rate') };
-    const { failures } = await sendEach(tasks, ({ id }) => amend(id, { limits }));
-    const refusal = failures.find(({ status }) => status !== 409); // such a task has ended meanwhile
-    if (refusal) throw refusal;
-    say(`${count(tasks.length - failures.length, 'task')} now share ${rate}.`);
+    // The first task alone, so that a wrong rate is refused at once.
+    let total = await amendAll(tasks.slice(0, 1), limits);
+    const closeMessage = say(`Changing ${count(tasks.length, 'task')}…`);
+    total += await amendAll(tasks.slice(1), limits).finally(closeMessage);
+    say(`${count(total, 'task')} now share ${rate}.`);
   };
   return asked(`Slow down the batch ${name}`, 'Set the rate', [['limits/rate', LABEL, '']], submit);
 }

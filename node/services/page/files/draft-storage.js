@@ -1,20 +1,26 @@
 // Keeps the draft of the wizard while its browser tab is reloaded. Credentials are never kept.
 
+import { say } from './act.js';
 import { Problem } from './api.js';
-import { blankText, blankValue, hasCredentials } from './blanking.js';
+import { blankToml, blankValue, hasCredentials } from './blanking.js';
 import { listEntries } from './catalog.js';
 import { createDraft, createEndpoint } from './draft.js';
 import { formatTask } from './form.js';
 
 const STORAGE_KEY = 'collect-draft';
+const EARLIER_FAILURE = 'preview it again to see why.';
 
 const packMaps = (maps) => [...maps].map(([stream, map]) => [stream, [...map]]);
 const unpackMaps = (pairs) => new Map(pairs.map(([stream, entries]) => [stream, new Map(entries)]));
 
+/** The options are blanked as in a task, where they stand beside the name of their plugin. */
+const losesInput = (endpoint) => Boolean(endpoint)
+  && (hasCredentials({ ...endpoint.options, plugin: endpoint.entry.plugin }) || hasCredentials(endpoint.form));
+
 function packEndpoint(endpoint) {
   if (!endpoint) return null;
-  const { entry, connection, form, options } = endpoint;
-  return { title: entry.title, connection: connection?.name, form: blankValue(form), options: blankValue(options) };
+  const { plugin, ...options } = blankValue({ ...endpoint.options, plugin: endpoint.entry.plugin });
+  return { title: endpoint.entry.title, connection: endpoint.connection?.name, form: blankValue(endpoint.form), options };
 }
 
 /**
@@ -24,9 +30,9 @@ function packEndpoint(endpoint) {
 export async function blankTaskFile(text) {
   try {
     const { task } = await formatTask(text);
-    const blanked = blankText(text);
-    const isEnough = await formatTask(blanked).then((rest) => !hasCredentials(rest.task), () => false);
-    return isEnough ? blanked : (await formatTask(blankValue(task))).toml;
+    const blanked = blankToml(text, task);
+    const isExact = (result) => JSON.stringify(result.task) === JSON.stringify(blankValue(task));
+    return await formatTask(blanked).then(isExact, () => false) ? blanked : (await formatTask(blankValue(task))).toml;
   } catch (error) {
     if (!(error instanceof Problem)) throw error;
     return null;
@@ -38,17 +44,27 @@ export function saveDraft(wizard) {
   const { draft, user } = wizard;
   sessionStorage.removeItem(STORAGE_KEY);
   if (wizard.isFinished || !(draft.source || draft.storedText)) return;
-  const { columns, rules, expressions, source, sink, maskKey, text, storedText, ...choices } = draft;
-  const incomplete = (hasCredentials(source?.options) && 'connect') || (hasCredentials(sink?.options) && 'sink');
+  const {
+    columns, rules, expressions, source, sink, maskKey, text, storedText, textError, previewError, ...choices
+  } = draft;
+  const incomplete = (losesInput(source) && 'connect') || (losesInput(sink) && 'sink');
   sessionStorage.setItem(STORAGE_KEY, JSON.stringify({
     user,
     reached: incomplete ? wizard.limitProgress(incomplete) : wizard.reached,
+    isBlanked: Boolean(incomplete) || text !== storedText,
     source: packEndpoint(source),
     sink: packEndpoint(sink),
     columns: packMaps(columns),
     rules: packMaps(rules),
     expressions: [...expressions],
-    choices: { ...choices, text: storedText, storedText, maskKey: maskKey.value ? undefined : maskKey },
+    choices: {
+      ...choices,
+      text: storedText,
+      storedText,
+      textError: textError && EARLIER_FAILURE, // an error may quote a credential
+      previewError: previewError && EARLIER_FAILURE,
+      maskKey: maskKey.value ? undefined : maskKey,
+    },
   }));
 }
 
@@ -72,6 +88,7 @@ export function restoreDraft(wizard) {
     expressions: new Map(saved.expressions),
   };
   wizard.draft = { ...createDraft(), ...saved.choices, ...maps, source, sink };
+  if (saved.isBlanked) say('Your draft is back, but without its passwords and tokens. Check it, and enter them again.');
   wizard.reached = source ? saved.reached : 0;
   const isGone = (before, now) => before && (!now || before.connection !== now.connection?.name);
   if (isGone(saved.sink, sink)) wizard.reached = wizard.limitProgress('sink');

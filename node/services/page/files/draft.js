@@ -26,6 +26,7 @@ export function createDraft() {
     offeredKey: [], // the columns that the preview has found to look like a key
     previewError: '', // why the last preview has failed
     text: null, // the TOML, once the user edits it
+    textError: '', // why the preview of that text has failed
     storedText: null, // its last version that has parsed, without credentials
   };
 }

@@ -28,7 +28,6 @@ path = "lake/sales"`;
 export function drawTextStep(wizard) {
   const { draft } = wizard;
   let storeTimer = 0;
-  let failure = { text: null }; // of the last preview
   const store = async (text) => {
     const blanked = await blankTaskFile(text);
     if (text !== draft.text) return;
@@ -38,6 +37,7 @@ export function drawTextStep(wizard) {
   };
   const oninput = () => {
     draft.text = area.value;
+    draft.textError = '';
     reset.hidden = !draft.source;
     delete field.dataset.kept;
     clearTimeout(storeTimer);
@@ -62,9 +62,9 @@ export function drawTextStep(wizard) {
     result.replaceChildren(h('p.waiting', null, 'Reading the first rows…'));
     const text = area.value;
     const plans = await post('/v1/tasks/plan', task);
-    failure = { text: null };
+    draft.textError = '';
     const sample = await tryTask(task).catch((error) => {
-      failure = { text, error: describeProblem(error) };
+      if (text === area.value) draft.textError = describeProblem(error);
       throw error;
     });
     return [plans.map(drawPlan), drawSample(sample)];
@@ -75,7 +75,7 @@ export function drawTextStep(wizard) {
   show(fillIn);
   const discardEdits = async () => {
     if (!(await confirmed('Use the task of the steps? Your changes to this file will be lost.', 'Use it'))) return;
-    Object.assign(draft, { text: null, storedText: null });
+    Object.assign(draft, { text: null, storedText: null, textError: '' });
     wizard.show();
   };
   const field = drawField('Task file', area, KEPT);
@@ -83,7 +83,7 @@ export function drawTextStep(wizard) {
     'Use the task of the steps');
   const extra = [reset, h('button', { type: 'button', onclick: () => show(preview) }, 'Check and preview')];
   const submit = async () => {
-    if (await confirmStart(failure.text === area.value && failure.error)) await startTask(wizard, await readTask());
+    if (await confirmStart(draft.textError)) await startTask(wizard, await readTask());
   };
   return wizard.drawForm([field, result], { label: 'Start the task', extra, submit });
 }

@@ -5,7 +5,7 @@ import { icon } from './icons.js';
 import {
   bar, capitalize, count, duration, formatError, formatExactTime, nameHost, number, state, when,
 } from './show.js';
-import { findTasksOfCheck } from './verdict.js';
+import { findTasksOfCheck, lacksPastRuns } from './verdict.js';
 
 const STRIP_LENGTH = 12;
 const WEEKDAYS = ['Sun', 'Mon', 'Tue', 'Wed', 'Thu', 'Fri', 'Sat', 'Sun'];
@@ -130,7 +130,8 @@ export const renderStatus = (task, mesh) => {
   if (task.sites) return renderSiteStatus(task);
   const differs = findTasksOfCheck(mesh, 'different').has(task.id);
   const isLate = task.status !== 'late' && (task.late_s > 0 || findTasksOfCheck(mesh, 'late').has(task.id));
-  const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate);
+  const hasGaps = lacksPastRuns(task, mesh);
+  const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate || hasGaps);
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = listWarnings(task).length;
   const isReasonShown = [task.status, findRemark(task)].includes(describeReason(task));
@@ -141,6 +142,7 @@ export const renderStatus = (task, mesh) => {
       task.state === 'running' && ['failing', 'late'].includes(task.status) && state('running'),
       differs && state('different', 'differs'),
       isLate && state('late'),
+      hasGaps && state('warning', 'past runs failed'),
       stopped > 0 && state('stopped', `${count(stopped, 'table')} stopped`),
       task.targets?.states.failed > 0 && state('failed', `${count(task.targets.states.failed, 'target')} failed`),
       task.run?.anomalies.length > 0 && state('unusual'),

@@ -18,15 +18,16 @@ const orAll = (filter) => (Object.keys(filter).length > 0 ? filter : { all: true
 async function pauseMatching(filter) {
   const before = await listInState(filter, 'paused');
   const pausedBefore = new Set(before.items.map(({ id }) => id));
-  const prepareUndo = async () => {
+  const review = async () => {
     const after = await listInState(filter, 'paused');
     const ids = after.items.map(({ id }) => id).filter((id) => !pausedBefore.has(id));
-    if (!isWhole(before) || ids.length === 0) return null;
-    if (isWhole(after)) return { label: 'Undo: resume', work: () => control('resume', ids) };
+    if (isWhole(before) && isWhole(after)) {
+      return { total: ids.length, undo: ids.length > 0 && { label: 'Undo: resume', work: () => control('resume', ids) } };
+    }
     const resumeAll = () => controlMatching('resume', { ...filter, state: 'paused' });
-    return pausedBefore.size === 0 && { label: 'Resume all that match', work: resumeAll };
+    return { undo: isWhole(before) && pausedBefore.size === 0 && { label: 'Resume all that match', work: resumeAll } };
   };
-  await controlMatching('pause', orAll(filter), prepareUndo);
+  await controlMatching('pause', orAll(filter), review);
 }
 
 async function retryMatching(filter, label, mesh) {

@@ -3,6 +3,8 @@
 import { listUnreachableRegions } from './regions.js';
 import { capitalize, count } from './show.js';
 
+const FAILED_PAST_RUNS = 'runs for past times have failed'; // as in node/services/alerts/symptoms.py
+
 /** Count all tasks of the mesh. */
 export const countTasks = (mesh) => Object.values(mesh.tasks).reduce((sum, tasks) => sum + tasks, 0);
 
@@ -15,6 +17,11 @@ export const findTasksOfCheck = (mesh, check) => {
   const { problems } = listChecks(mesh).find(({ id }) => id === check);
   return new Set(problems.flatMap(({ examples }) => examples.map(({ task }) => task)));
 };
+
+/** Check whether the run for a past due time has failed. The node says so only of a single task, and in its problems. */
+export const lacksPastRuns = ({ id, warnings }, { problems }) =>
+  warnings.some((warning) => /^missing: .*\(.*failed/.test(warning))
+  || problems.some(({ cause, examples }) => cause === FAILED_PAST_RUNS && examples.some(({ task }) => task === id));
 
 /** Judge the nodes: {tone, label, concerns}. Concerns about tasks and conflicts are left to the verdict. */
 export const judgeNodes = (mesh) => {

@@ -3,12 +3,13 @@
 from msgspec.structs import replace
 
 from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
 from node.base.problems import build_refusal, require_confirmation
 from node.core.scheduling.due_times import find_run_due_ms, list_pending_times
 from node.core.task_view import TaskReader
+from node.runtime.missing_times import find_missing_times
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.repeated_days import list_repeats
-from node.services.tasks.queries.missing_runs import find_missing_times
 from node.services.tasks.storage.store import name_run
 from node.spec.days import build_day_key, repeats_rows
 from node.spec.due_rules import (
@@ -52,16 +53,15 @@ def start_due_runs(reader: TaskReader, options: ControlOptions, run_key: str, re
 def retry_failed_times(reader: TaskReader, retry: RetryRun, run_key: str, registry: Registry) -> list[Command]:
     """List the commands of a retry that also runs the other due times that have failed, oldest first.
 
-    Cancelled times are included only if `retry` itself continues a cancelled run. A time that has failed in part is
-    left out if the sink would get its rows twice.
+    Cancelled times are included only if `retry` itself continues a cancelled run.
     """
     spec = reader.effective.spec
-    if not (missing := find_missing_times(reader, registry)):
+    if not (missing := find_missing_times(reader.live_task, registry)):
         return [retry]
 
     appends = repeats_rows(spec)
     retried_ms = find_run_due_ms(reader.live_task, retry.origin)
-    outcomes = {"failed"} if appends else {"failed", "partial"}
+    outcomes = _list_retried_outcomes(spec)
     if missing.get(retried_ms) == "cancelled":
         outcomes.add("cancelled")
 
@@ -77,6 +77,22 @@ def retry_failed_times(reader: TaskReader, retry: RetryRun, run_key: str, regist
         return [replace(start, due_times=tuple(sorted([*others, retried_ms])))]
     # The sink may have a part of the last run, so that run is continued, before any later one begins.
     return [replace(retry, run=name_run("retry", reader, f"{run_key}|last")), start]
+
+
+def retry_earlier_times(reader: TaskReader, run_key: str, registry: Registry) -> list[Command]:
+    """List the command that runs the failed due times of a task whose last run has succeeded, if there are any."""
+    spec = reader.effective.spec
+    outcomes = _list_retried_outcomes(spec)
+    day_key = build_day_key(spec)
+    missing = find_missing_times(reader.live_task, registry)
+    days = {day_key(due_ms): due_ms for due_ms, outcome in missing.items() if outcome in outcomes}
+    times = tuple(sorted(days.values())[-MAX_DUE_RUNS:])
+    return [StartRun(name_run("run", reader, run_key), due_times=times)] if times else []
+
+
+def _list_retried_outcomes(spec: TaskSpec) -> set[str]:
+    """A time that has failed in part is not run again if the sink would get its rows twice."""
+    return {"failed"} if repeats_rows(spec) else {"failed", "partial"}
 
 
 def list_future_warnings(reader: TaskReader, due: str) -> list[str]:

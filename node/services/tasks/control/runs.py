@@ -16,7 +16,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.services.tasks.control.due_runs import retry_failed_times
+from node.services.tasks.control.due_runs import retry_earlier_times, retry_failed_times
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.losses import TaskLosses
 from node.services.tasks.queries.backfill import choose_backfill_range
@@ -159,7 +159,8 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str, registr
     origin = _find_run_to_retry(reader) if is_idle else ""
     has_never_run = state == "cancelled" and reader.get_last_run_state() is None
     if not (origin or has_never_run):
-        if not policy:
+        commands += retry_earlier_times(reader, run_key, registry) if is_idle else []
+        if not commands:
             raise _build_retry_refusal(reader, is_idle=is_idle)
         return commands
 

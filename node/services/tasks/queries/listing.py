@@ -9,6 +9,7 @@ from http import HTTPStatus
 from itertools import chain, islice
 from operator import itemgetter
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from urllib.parse import unquote
 
 import msgspec
 from aiohttp import web
@@ -724,7 +725,8 @@ def _has_text(spec: TaskSpec, search: TaskSearch[Any]) -> bool:
     text = search.description or ""
     if _contains_text(spec.description, text):
         return True
-    return search.searches_label and _contains_text(build_label(spec), text.rpartition("://")[2])  # it has no scheme
+    address = unquote(text.rpartition("://")[2])  # a label has no scheme
+    return search.searches_label and _contains_text(unquote(build_label(spec)), address)
 
 
 def _contains_text(description: str, text: str) -> bool:

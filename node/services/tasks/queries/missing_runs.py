@@ -3,15 +3,10 @@
 from collect_node.plurals import format_count
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import MISSING_RUNS
-from node.core.scheduling.due_times import (
-    DueOutcomes,
-    collect_due_outcomes,
-    list_paused_times,
-    list_pending_times,
-    select_missing,
-)
+from node.core.scheduling.due_times import DueOutcomes
 from node.core.task_view import TaskReader
-from node.spec.days import keeps_other_days, repeats_rows
+from node.runtime.missing_times import find_missing_times
+from node.spec.days import repeats_rows
 from node.spec.due_rules import find_next_due, format_due_argument
 from plugins.catalog.registry import Registry
 
@@ -19,24 +14,10 @@ MAX_LISTED_PERIODS = 5
 _OUTCOME_WORDS = {"failed": "failed", "partial": "failed in part", "cancelled": "cancelled", "skipped": "skipped"}
 
 
-def find_missing_times(reader: TaskReader, registry: Registry) -> DueOutcomes:
-    """Return the due times whose runs have failed or were skipped, and that no run waits for, oldest first.
-
-    A task whose runs replace each other has no such times, because only its last run counts.
-    """
-    task = reader.live_task
-    spec = reader.effective.spec
-    if not reader.effective.uses_due or not keeps_other_days(spec, registry):
-        return {}
-
-    outcomes = dict.fromkeys(list_paused_times(task), "skipped") | collect_due_outcomes(task, reader.facts)
-    return select_missing(outcomes, spec, pending=list_pending_times(task))
-
-
 def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     """Warn of the missing due times, each with the command that runs it again."""
     spec = reader.effective.spec
-    missing = find_missing_times(reader, registry)
+    missing = find_missing_times(reader.live_task, registry)
     periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
 
