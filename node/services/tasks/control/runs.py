@@ -159,7 +159,8 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str, registr
     origin = _find_run_to_retry(reader) if is_idle else ""
     has_never_run = state == "cancelled" and reader.get_last_run_state() is None
     if not (origin or has_never_run):
-        commands += retry_earlier_times(reader, run_key, registry) if is_idle else []
+        if is_idle:
+            commands += retry_earlier_times(reader, run_key, registry)
         if not commands:
             raise _build_retry_refusal(reader, is_idle=is_idle)
         return commands
