@@ -40,11 +40,13 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
             require_protocol(10, f"/targets/{key}", context(), problems)
 
 
-def require_protocol(protocol: int, pointer: str, context: SpecContext, problems: SpecProblems) -> None:
-    """Add an error for the key at `pointer`, if a member may not speak this protocol."""
+def require_protocol(
+    protocol: int, pointer: str, context: SpecContext, problems: SpecProblems, *, subject: str = "this key"
+) -> None:
+    """Add an error for the key at `pointer`, if a member may not speak this protocol. `subject`: what is new."""
     if protocol > OLDEST_PROTOCOL and context.outdated_nodes:
         names = ", ".join(sorted(context.outdated_nodes))
-        problems.add(pointer, "this key needs this version on all nodes", remedy=f"upgrade {names}")
+        problems.add(pointer, f"{subject} needs this version on all nodes", remedy=f"upgrade {names}")
 
 
 def _list_plugin_tables(spec: TaskSpec) -> Iterator[tuple[str, PluginTable]]:

@@ -1,6 +1,6 @@
 """/v1/alerts: current problems. /v1/silences: mute alerts for a while."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -15,7 +15,9 @@ from node.base.problems import build_not_found, build_refusal
 from node.services.alerts.lifecycle import mark_alert_resolved
 from node.services.alerts.store import Acknowledgement, AlertStore
 from node.services.alerts.symptoms import hash_to_id, split_patterns
+from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
+from node.spec.upgrade_gates import require_protocol
 
 MANUAL = "manual"
 MAX_PER_TENANT = 200
@@ -27,7 +29,7 @@ class AlertRoutes:
     tag = "alerts"
 
     store: AlertStore
-    list_outdated_nodes: Callable[[], Sequence[str]]
+    build_spec_context: Callable[[], SpecContext]
 
     @get("/v1/alerts", role="viewer", scope="tenant")
     async def list_alerts(self, caller: Caller, tenant: TenantFilter) -> list[AlertStatus]:
@@ -137,9 +139,8 @@ class AlertRoutes:
             problems.add(
                 "/tasks", "names no task or site", value=text, remedy="give a name, or a pattern such as shop-*"
             )
-        if len(patterns) > 1 and (outdated := self.list_outdated_nodes()):
-            remedy = f"silence one name at a time, or upgrade {', '.join(sorted(outdated))}"
-            problems.add("/tasks", "a list of names needs this version on all nodes", remedy=remedy)
+        if len(patterns) > 1:
+            require_protocol(10, "/tasks", self.build_spec_context(), problems, subject="a list of names")
         problems.refuse_if_invalid("the silence")
         return ", ".join(patterns)
 

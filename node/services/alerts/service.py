@@ -35,7 +35,7 @@ class AlertService(Service):
         self._scan = SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
         self.parts = (
-            AlertRoutes(self._store, lambda: host.health.outdated_nodes),
+            AlertRoutes(self._store, host.health.build_spec_context),
             self._steward,
             self._scan.raised,
             self._scan.stalls,
