@@ -145,6 +145,17 @@ async def test_a_retry_runs_all_days_that_have_failed(tmp_path: Path) -> None:
                 assert counts == [(day, 2) for day in days]
             assert [(run.due_at or "")[:10] for run in await client.list_runs("by-key")] == [*days, *days[1:]]
 
+            # The rows of an earlier day could replace those of a later one, so the user must decide.
+            api.broken = {days[1]}
+            with pytest.raises(RunFailed):
+                await client.run(build_task(url, "overtaken", key=["id"]), due=days[1])
+            await client.wait(await client.control_task("overtaken", "run", {"due": days[2]}))
+            api.broken = set()
+            with pytest.raises(ProblemError, match="could replace newer rows"):
+                await client.control_task("overtaken", "retry")
+            await client.run(build_task(url, "overtaken", key=["id"]), due=f"{days[1]}..{days[2]}")
+            assert (await client.get_task("overtaken")).warnings == []
+
 
 @pytest.mark.parametrize("one_result", [False, True])
 async def test_the_values_of_a_list_are_not_expanded_and_other_days_stay(tmp_path: Path, one_result: bool) -> None:

@@ -117,7 +117,7 @@ def find_failed_past_runs(task: LiveTask, registry: Registry) -> Iterator[Sympto
         return
     outcomes = find_missing_times(task, registry).values()
     if failed := sum(outcome in ("failed", "partial") for outcome in outcomes):
-        text = f"the rows of {format_count(failed, 'past run')} are missing; retry the task"
+        text = f"the rows of {format_count(failed, 'past run')} are missing; run these times again"
         yield _build_symptom(task, "warning", FAILED_PAST_RUNS, text)._replace(alerts=False)
 
 

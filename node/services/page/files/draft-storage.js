@@ -1,4 +1,4 @@
-// Keeps the draft of the wizard while its browser tab is reloaded. Credentials are never kept.
+// Keeps the draft of the wizard while its browser tab is reloaded. `blanking.js` removes its credentials.
 
 import { say } from './act.js';
 import { Problem } from './api.js';
@@ -13,7 +13,7 @@ const EARLIER_FAILURE = 'preview it again to see why.';
 const packMaps = (maps) => [...maps].map(([stream, map]) => [stream, [...map]]);
 const unpackMaps = (pairs) => new Map(pairs.map(([stream, entries]) => [stream, new Map(entries)]));
 
-/** The options are blanked as in a task, where they stand beside the name of their plugin. */
+/** Check whether a source or a sink has credentials, which the user must type again after a reload. */
 const losesInput = (endpoint) => Boolean(endpoint)
   && (hasCredentials({ ...endpoint.options, plugin: endpoint.entry.plugin }) || hasCredentials(endpoint.form));
 

@@ -1,11 +1,18 @@
 """Runs a task that uses `{due}` for past times."""
 
+from collections.abc import Hashable
+
 from msgspec.structs import replace
 
 from collect_node.plurals import format_count
-from collect_node.schema.spec import TaskSpec
 from node.base.problems import build_refusal, require_confirmation
-from node.core.scheduling.due_times import find_run_due_ms, list_pending_times
+from node.core.scheduling.due_times import (
+    SUCCEEDED,
+    DueOutcomes,
+    collect_due_outcomes,
+    find_run_due_ms,
+    list_pending_times,
+)
 from node.core.task_view import TaskReader
 from node.runtime.missing_times import find_missing_times
 from node.services.tasks.control.options import ControlOptions
@@ -59,21 +66,15 @@ def retry_failed_times(reader: TaskReader, retry: RetryRun, run_key: str, regist
     if not (missing := find_missing_times(reader.live_task, registry)):
         return [retry]
 
-    appends = repeats_rows(spec)
     retried_ms = find_run_due_ms(reader.live_task, retry.origin)
-    outcomes = _list_retried_outcomes(spec)
-    if missing.get(retried_ms) == "cancelled":
-        outcomes.add("cancelled")
-
-    day_key = build_day_key(spec)
-    days = {day_key(due_ms): due_ms for due_ms, outcome in missing.items() if outcome in outcomes}
-    days.pop(day_key(retried_ms), None)
+    days = _choose_retried_days(reader, missing, with_cancelled=missing.get(retried_ms) == "cancelled")
+    days.pop(build_day_key(spec)(retried_ms), None)
     if not days:
         return [retry]
 
     others = sorted(days.values())[1 - MAX_DUE_RUNS :]
     start = StartRun(name_run("run", reader, run_key), targets=retry.targets, due_times=tuple(others))
-    if not appends:  # the later run wins a key, so all times run in their order
+    if not repeats_rows(spec):  # the later run wins a key, so all times run in their order
         return [replace(start, due_times=tuple(sorted([*others, retried_ms])))]
     # The sink may have a part of the last run, so that run is continued, before any later one begins.
     return [replace(retry, run=name_run("retry", reader, f"{run_key}|last")), start]
@@ -81,18 +82,40 @@ def retry_failed_times(reader: TaskReader, retry: RetryRun, run_key: str, regist
 
 def retry_earlier_times(reader: TaskReader, run_key: str, registry: Registry) -> list[Command]:
     """List the command that runs the failed due times of a task whose last run has succeeded, if there are any."""
-    spec = reader.effective.spec
-    outcomes = _list_retried_outcomes(spec)
-    day_key = build_day_key(spec)
-    missing = find_missing_times(reader.live_task, registry)
-    days = {day_key(due_ms): due_ms for due_ms, outcome in missing.items() if outcome in outcomes}
+    days = _choose_retried_days(reader, find_missing_times(reader.live_task, registry))
     times = tuple(sorted(days.values())[-MAX_DUE_RUNS:])
     return [StartRun(name_run("run", reader, run_key), due_times=times)] if times else []
 
 
-def _list_retried_outcomes(spec: TaskSpec) -> set[str]:
-    """A time that has failed in part is not run again if the sink would get its rows twice."""
-    return {"failed"} if repeats_rows(spec) else {"failed", "partial"}
+def _choose_retried_days(
+    reader: TaskReader, missing: DueOutcomes, *, with_cancelled: bool = False
+) -> dict[Hashable, int]:
+    """Choose the missing due times that can run again without harm, one for each key of `build_day_key`.
+
+    A time that has failed in part is left out if a sink appends, which would store its rows twice. A time before a
+    successful one is left out if a sink upserts, because its older rows would replace newer ones with the same key.
+    """
+    spec = reader.effective.spec
+    outcomes = {"failed"} if repeats_rows(spec) else {"failed", "partial"}
+    if with_cancelled:
+        outcomes.add("cancelled")
+
+    last_success_ms = 0
+    if missing and any(table.get("mode") == "upsert" for table in spec.sink):
+        known = collect_due_outcomes(reader.live_task, reader.facts)
+        last_success_ms = max((due_ms for due_ms, outcome in known.items() if outcome == SUCCEEDED), default=0)
+
+    day_key = build_day_key(spec)
+    chosen = (due_ms for due_ms, outcome in missing.items() if outcome in outcomes and due_ms > last_success_ms)
+    return {day_key(due_ms): due_ms for due_ms in chosen}
+
+
+def refuse_unsafe_retry(reader: TaskReader, registry: Registry) -> None:
+    """Raise Refused if past times have failed. Call it if `retry_earlier_times` has chosen none of them."""
+    if {"failed", "partial"}.intersection(find_missing_times(reader.live_task, registry).values()):
+        problem = "a retry of the failed past times could replace newer rows, or store rows twice"
+        remedy = "run them as past days; if the sink upserts, include all later days"
+        raise build_refusal(409, "due", f"{problem}; {remedy}")
 
 
 def list_future_warnings(reader: TaskReader, due: str) -> list[str]:

@@ -16,7 +16,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.due_times import keep_due_time
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.services.tasks.control.due_runs import retry_earlier_times, retry_failed_times
+from node.services.tasks.control.due_runs import refuse_unsafe_retry, retry_earlier_times, retry_failed_times
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.losses import TaskLosses
 from node.services.tasks.queries.backfill import choose_backfill_range
@@ -161,6 +161,8 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str, registr
     if not (origin or has_never_run):
         if is_idle:
             commands += retry_earlier_times(reader, run_key, registry)
+        if is_idle and not commands:
+            refuse_unsafe_retry(reader, registry)
         if not commands:
             raise _build_retry_refusal(reader, is_idle=is_idle)
         return commands
