@@ -26,7 +26,7 @@ from node.execution.host.plugin_calls import (
     RequestReservations,
     Reservations,
 )
-from node.execution.host.plugin_context import Unlimited
+from node.execution.host.plugin_context import RateLimiter, Unlimited
 
 MAX_LATENESS = 0.1
 """Seconds by which a request may be late for its reservation. Later it asks again, so that requests do not bunch up."""
@@ -198,10 +198,18 @@ class SharedRate:
         self._ask = client.ask
         self._key = client.key
         self._shard_budget = own
-        self._rate = rate
+        self._first_rate = rate
         self._priority = priority
         self.refusal: Refused | None = None
         """Why the last request for reservations was refused."""
+
+    @property
+    def _rate(self) -> float | None:
+        """The rate that the task states. A running job learns of a higher one only through its own share of it."""
+        own = self._shard_budget
+        if self._first_rate and isinstance(own, RateLimiter) and own.rate:
+            return max(self._first_rate, own.rate)
+        return self._first_rate
 
     async def take(self, amount: float = 1) -> None:
         await self._shard_budget.take(amount)

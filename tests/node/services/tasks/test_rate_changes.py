@@ -94,6 +94,17 @@ async def test_the_server_sees_a_new_limit_and_its_removal(
     assert all(earlier < later for earlier, later in itertools.pairwise(api.pages)), "the job was not restarted"
 
 
+async def test_the_rate_that_a_key_takes_from_its_task_can_be_raised(client: AsyncClient) -> None:
+    api = EndlessApi()
+    async with RawTestServer(api.answer) as server:
+        source = {"plugin": "http", "url": str(server.make_url("/")), "params": {"page": "{page}"}}
+        task = await client.submit_task({"source": source, "sink": DISCARD, "limits": {"rate_key": "api", "rate": 1}})
+        await api.wait_for_requests(2)
+        await client.update_task(task.id, {"limits": {"rate": 1000}})
+        await api.wait_for_requests(MANY)
+        await client.control_task(task.id, "cancel")
+
+
 async def test_a_source_of_rows_is_slowed_down_too(client: AsyncClient) -> None:
     task = await client.submit_task({"source": {"plugin": "bench", "records": 10**12}, "sink": DISCARD})
 
