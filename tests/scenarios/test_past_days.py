@@ -98,7 +98,10 @@ async def test_a_day_is_stored_once_and_a_failed_one_stays_visible(tmp_path: Pat
                 with pytest.raises(RunFailed):
                     await client.run(build_task(url, name, **sink), due="2026-01-01..2026-01-04")
                 days = "2026-01-02..2026-01-03"
-                warning = f"missing: 2 runs due {days} (failed); run `collect run {name} --due {days}`"
+                remedy = f"run `collect run {name} --due {days}`"
+                if "key" in sink:
+                    remedy = remedy.replace("01-03", "01-04") + ", because the later rows must win the upsert again"
+                warning = f"missing: 2 runs due {days} (failed); {remedy}"
                 assert (await client.get_task(name)).warnings == [warning]
                 assert warning in (await client.explain_task(name)).reasons
 

@@ -15,7 +15,7 @@ import { renderRuns } from './task-runs.js';
 import { renderStreams } from './task-streams.js';
 import { renderSummary } from './task-summary.js';
 import { renderTaskTargets } from './task-targets.js';
-import { lacksPastRuns } from './verdict.js';
+import { canRetryPastRuns } from './verdict.js';
 
 const ACTION_HINTS = {
   retry: 'Repeat what has failed',
@@ -61,7 +61,7 @@ function renderHead(current, mesh) {
     h('div.title', null,
       h('div.task-name', null, h('h1', null, nameTask(current)), badges),
       h('div.actions', null, hasRole('operator') && [
-        renderAcceptButton(current), renderButtons(current, mesh), renderDueButton(current),
+        renderAcceptButton(current), renderButtons(current), renderDueButton(current),
       ])),
     current.spec.description && h('p.quiet', null, current.spec.description),
     properties([
@@ -106,7 +106,7 @@ function renderDueButton({ id, spec }) {
   return usesDue && button('Run past days', runPastDays);
 }
 
-function renderButtons(current, mesh) {
+function renderButtons(current) {
   const act = (action, label, kind) =>
     button(label, () => control(action, [current.id]), { kind, title: ACTION_HINTS[action] });
   const edit = h('a.button', { href: taskAddress(current, 'edit') }, 'Edit');
@@ -121,7 +121,7 @@ function renderButtons(current, mesh) {
   const isWaiting = current.state === 'scheduled';
   const hasFailed = isWaiting && (current.last_run === 'failed' || current.sites?.statuses.failing > 0);
   return [
-    (hasFailed || (isWaiting && lacksPastRuns(current, mesh))) && act('retry', 'Retry', 'primary'),
+    (hasFailed || (isWaiting && canRetryPastRuns(current))) && act('retry', 'Retry', 'primary'),
     isWaiting && act('run', 'Run now', hasFailed ? '' : 'primary'),
     current.state === 'paused' ? act('resume', 'Resume', 'primary') : act('pause', 'Pause'),
     isWaiting && current.sites?.statuses.paused > 0 && act('resume', 'Resume all'),

@@ -23,6 +23,10 @@ export const lacksPastRuns = ({ id, warnings }, { problems }) =>
   warnings.some((warning) => /^missing: .*\(.*failed/.test(warning))
   || problems.some(({ cause, examples }) => cause === FAILED_PAST_RUNS && examples.some(({ task }) => task === id));
 
+/** Check whether a retry would run a failed past time. If a time needs more than its own run, its warning says why. */
+export const canRetryPastRuns = ({ warnings }) =>
+  warnings.some((warning) => /^missing: .*\(.*failed.*\); run `[^`]*`$/.test(warning));
+
 /** Judge the nodes: {tone, label, concerns}. Concerns about tasks and conflicts are left to the verdict. */
 export const judgeNodes = (mesh) => {
   const { health, nodes } = mesh;

@@ -6,15 +6,9 @@ from msgspec.structs import replace
 
 from collect_node.plurals import format_count
 from node.base.problems import build_refusal, require_confirmation
-from node.core.scheduling.due_times import (
-    SUCCEEDED,
-    DueOutcomes,
-    collect_due_outcomes,
-    find_run_due_ms,
-    list_pending_times,
-)
+from node.core.scheduling.due_times import DueOutcomes, find_run_due_ms, list_pending_times
 from node.core.task_view import TaskReader
-from node.runtime.missing_times import find_missing_times
+from node.runtime.missing_times import find_last_upserted_ms, find_missing_times
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.repeated_days import list_repeats
 from node.services.tasks.storage.store import name_run
@@ -100,13 +94,9 @@ def _choose_retried_days(
     if with_cancelled:
         outcomes.add("cancelled")
 
-    last_success_ms = 0
-    if missing and any(table.get("mode") == "upsert" for table in spec.sink):
-        known = collect_due_outcomes(reader.live_task, reader.facts)
-        last_success_ms = max((due_ms for due_ms, outcome in known.items() if outcome == SUCCEEDED), default=0)
-
+    last_upserted_ms = find_last_upserted_ms(reader.live_task) if missing else 0
     day_key = build_day_key(spec)
-    chosen = (due_ms for due_ms, outcome in missing.items() if outcome in outcomes and due_ms > last_success_ms)
+    chosen = (due_ms for due_ms, outcome in missing.items() if outcome in outcomes and due_ms > last_upserted_ms)
     return {day_key(due_ms): due_ms for due_ms in chosen}
 
 

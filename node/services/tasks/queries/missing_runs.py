@@ -5,7 +5,7 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import MISSING_RUNS
 from node.core.scheduling.due_times import DueOutcomes
 from node.core.task_view import TaskReader
-from node.runtime.missing_times import find_missing_times
+from node.runtime.missing_times import find_last_upserted_ms, find_missing_times
 from node.spec.days import repeats_rows
 from node.spec.due_rules import find_next_due, format_due_argument
 from plugins.catalog.registry import Registry
@@ -21,12 +21,17 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     periods = _join_periods(spec, missing)
     ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
 
+    last_upserted_ms = find_last_upserted_ms(reader.live_task) if missing else 0
+
     warnings = []
     for period in periods[-MAX_LISTED_PERIODS:]:
-        due = "..".join(format_due_argument(due_ms, spec) for due_ms in sorted({period[0], period[-1]}))
+        due = _format_period(spec, period[0], period[-1])
         runs = "the run" if len(period) == 1 else f"{len(period):,} runs"
         outcome = " or ".join(sorted({_OUTCOME_WORDS[missing[due_ms]] for due_ms in period}))
         remedy = f"run `collect run {ref} --due {due}`"
+        if period[0] < last_upserted_ms:
+            with_later = _format_period(spec, period[0], max(period[-1], last_upserted_ms))
+            remedy = f"run `collect run {ref} --due {with_later}`, because the later rows must win the upsert again"
         has_stored_rows = any(missing[due_ms] == "partial" for due_ms in period)
         if has_stored_rows and repeats_rows(spec):
             remedy = f"the task appends, so delete the rows that arrived, and then {remedy}"
@@ -34,6 +39,10 @@ def list_missing_warnings(reader: TaskReader, registry: Registry) -> list[str]:
     if earlier := sum(map(len, periods[:-MAX_LISTED_PERIODS])):
         warnings.append(f"{MISSING_RUNS}{format_count(earlier, 'earlier run')}, to be shown when these are done")
     return warnings
+
+
+def _format_period(spec: TaskSpec, first_ms: int, last_ms: int) -> str:
+    return "..".join(format_due_argument(due_ms, spec) for due_ms in sorted({first_ms, last_ms}))
 
 
 def _join_periods(spec: TaskSpec, missing: DueOutcomes) -> list[list[int]]:
