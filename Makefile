@@ -231,7 +231,7 @@ upgrade-test install-test: %-test: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/tools/release.py -k test_$*
 
 old-data: $(VENV)/ready
-	$(BIN)/python -m tests.old_data.record $(or $(REVISION),$(error name the release, as in REVISION=v3.5.0)) $(FORM)
+	$(BIN)/python -m tests.old_data.record $(or $(REVISION),$(error name the release, as in REVISION=v4.0.0)) $(FORM)
 
 dist: $(VENV)/ready
 	$(BIN)/python -m build --no-isolation
