@@ -32,10 +32,10 @@ BENCHMARKS = {
     "lists": "filtered and sorted pages against a plain one, and what `collect top` costs a node",
     "metrics": "how much throughput the metrics cost",
     "migrate": "`collect migrate` against pgloader and pgcopydb, and its pause at the cut-over",
-    "movers": "twelve copy jobs against DuckDB, dlt and Sling; writes docs/internals/performance.md",
+    "movers": "twelve copy jobs against DuckDB, dlt and Sling",
     "page": "how fast the web page loads with a million tasks",
-    "peers": "the same tasks through NATS JetStream, dramatiq and taskiq; writes docs/internals/performance.md",
-    "plugins": "speed and memory of each source and sink; writes docs/internals/performance.md",
+    "peers": "the same tasks through NATS JetStream, dramatiq and taskiq",
+    "plugins": "speed and memory of each source and sink",
     "rate-limits": "the request rate at a target when nodes share a rate limit, under faults",
     "scheduling": "placement and start times that learn from past runs, against plain rules",
     "site-deletes": "a large delete through a site, against the insert of the same rows",
@@ -49,7 +49,7 @@ BENCHMARKS = {
     "tiny-files": "what a node saves by copying a tiny file while it is planned",
     "top": "CPU time of `collect top` and of the nodes that it watches, against 3.4.0 and with a small backlog",
     "warming": "how long a small run of a real tap takes, with and without preparation",
-    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader; writes performance.md",
+    "whole": "the whole `collect copy` against DuckDB, pg_dump and pgloader",
 }
 """The modules of this folder that are programs of their own."""
 LOADS: dict[str, dict[str, Any]] = {

@@ -1,12 +1,14 @@
 """`make bench ONLY=anomalies`: what is found in real daily volumes that had no part in choosing the constants.
 
-Do not tune the constants on these series: they would then prove nothing.
+Do not tune the constants on these series: they would then prove nothing. It writes the table of
+docs/internals/benchmarks.md.
 """
 
 import datetime as dt
 from collections.abc import Iterator
 from importlib import import_module
 
+from tests.bench.results_page import format_markdown, publish_table
 from tests.support.anomaly_scores import MIN_DETECTION_PERCENT, Series, score_detection
 
 DAY = dt.timedelta(1)
@@ -38,18 +40,18 @@ def _list_holidays() -> set[dt.date]:
     return christmas | {day + shift * DAY for day in days for shift in (-1, 0, 1)}
 
 
-if __name__ == "__main__":
-    print(
-        "series",
-        "days",
-        *(f"x {factor}" for factor in MIN_DETECTION_PERCENT),
-        "false alarms a month",
-        "in the band",
-        sep=" | ",
-    )
+def main() -> None:
+    rows = []
     for title, series in _load_series():
         score = score_detection(series, _list_holidays())
         detected = (f"{share:.0f} %" for share in score.detected.values())
-        print(
-            title, f"{score.days:,}", *detected, f"{score.false_alarms:.2f}", f"{score.inside * 100:.0f} %", sep=" | "
-        )
+        rows.append([title, f"{score.days:,}", *detected, f"{score.false_alarms:.2f}", f"{score.inside * 100:.0f} %"])
+
+    factors = (f"x {factor}" for factor in MIN_DETECTION_PERCENT)
+    table = format_markdown(["series", "days", *factors, "false alarms a month", "in the predicted range"], rows)
+    print(table)
+    publish_table("anomalies", table, command="make bench ONLY=anomalies")
+
+
+if __name__ == "__main__":
+    main()

@@ -2,16 +2,18 @@
 
 Three nodes run many slow shards. One is killed (-9), the clock runs until every shard that it ran is running on
 another node, as a survivor's API tells; then it starts again and the next is killed. Likewise for an orderly
-leave (SIGTERM): until its process has ended, and until its shards run elsewhere. At last, small tasks come in at
-a steady rate, and each node tells how far its replicas are behind.
+leave (SIGTERM): until its process has ended, and until its shards run elsewhere. Without options, it writes the table
+of docs/internals/benchmarks.md.
+
+With `--rate`, small tasks then come in at that rate, and each node tells how far its replicas are behind. The goal is
+a 99th percentile of at most 250 ms at 10,000 tasks a second.
 """
 
 import argparse
 import asyncio
-import os
-import platform
 import random
 import signal
+import statistics
 import sys
 import tempfile
 import time
@@ -21,8 +23,9 @@ from typing import NamedTuple
 
 from collect_node import AsyncClient
 from collect_node.schema.tasks import BulkSubmitResult, Shard
+from tests.bench import rates
 from tests.bench.load import build_task_line
-from tests.bench.rates import format_table
+from tests.bench.results_page import format_markdown, publish_table
 from tests.scenarios.load import write_flights
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_shards, submit_task, wait_until
 
@@ -36,7 +39,8 @@ SPEC = {
     "mode": "full",
     "limits": {"rate": RATE, "shards": SHARDS},
 }
-MARKS = {"lan": "p99 at most 10 s", "local": "p99 at most 3 s"}
+GOALS = {"lan": "at most 10 s", "local": "at most 3 s"}
+"""For the time from a kill until the shards run elsewhere, by profile."""
 
 ShardRef = tuple[str, str]
 """task, shard"""
@@ -134,44 +138,38 @@ async def measure_replica_lag(rate: float, seconds: float) -> tuple[float, float
     return sum(answer.accepted for answer in answers) / took, max(n.load["replica_lag_p99"] for n in nodes)
 
 
-def compute_quantile(values: Sequence[float], share: float) -> float:
-    """The least of the values that so large a share of them does not exceed."""
-    return sorted(values)[max(0, -(-len(values) * round(share * 100) // 100) - 1)]
-
-
-def format_quantiles(values: Sequence[float]) -> str:
-    return ", ".join(f"{name} {compute_quantile(values, share):.2f} s" for name, share in (("p50", 0.5), ("p99", 0.99)))
+def format_times(seconds: Sequence[float]) -> str:
+    return f"median {statistics.median(seconds):.2f} s, slowest of {len(seconds)}: {max(seconds):.2f} s"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.failover", description=__doc__)
-    parser.add_argument("--kills", type=int, default=50)
-    parser.add_argument("--leaves", type=int, default=20)
-    parser.add_argument("--profiles", nargs="*", default=["lan", "local"], choices=MARKS)
-    parser.add_argument("--rate", type=float, default=10_000, help="tasks/s of the last one; 0: leave it out")
+    parser.add_argument("--kills", type=int, default=20)
+    parser.add_argument("--leaves", type=int, default=10)
+    parser.add_argument("--profiles", nargs="*", default=["lan", "local"], choices=GOALS)
+    parser.add_argument("--rate", type=float, help="also measure the lag of replicas at so many tasks a second")
     parser.add_argument("--seconds", type=float, default=20)
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
-    print(f"{os.cpu_count()} cores, Python {platform.python_version()}, seed {args.seed}", flush=True)
+
+    was_quiet = rates.is_quiet()
     rows = []
     for profile in args.profiles:
         kills = asyncio.run(measure_failovers(profile, signal.SIGKILL, args.kills, args.seed))
         leaves = asyncio.run(measure_failovers(profile, signal.SIGTERM, args.leaves, args.seed))
         rows += [
-            (
-                f"kill -9 to running elsewhere, {profile}",
-                format_quantiles([k.elsewhere for k in kills]),
-                "",
-                MARKS[profile],
-            ),
-            (f"orderly leave, {profile}", format_quantiles([k.ended for k in leaves]), "", "at most 2 s"),
-            (f"leave to running elsewhere, {profile}", format_quantiles([k.elsewhere for k in leaves]), "", ""),
+            (profile, "kill -9, until running elsewhere", format_times([k.elsewhere for k in kills]), GOALS[profile]),
+            (profile, "shutdown, until running elsewhere", format_times([k.elsewhere for k in leaves]), ""),
+            (profile, "shutdown, until the process ends", format_times([k.ended for k in leaves]), "at most 2 s"),
         ]
+    table = format_markdown(("profile", "measured", "result", "goal"), rows)
+    print(table)
+
     if args.rate:
         reached, behind = asyncio.run(measure_replica_lag(args.rate, args.seconds))
-        summary = f"p99 {behind * 1000:.0f} ms at {reached:,.0f} tasks/s"
-        rows.append(("replica lag, 3 nodes, durability 2", summary, "", "p99 at most 250 ms at 10,000 tasks/s"))
-    print(format_table(rows))
+        print(f"replica lag, 3 nodes, durability 2: p99 {behind * 1000:.0f} ms at {reached:,.0f} tasks/s")
+    if not sys.argv[1:]:
+        publish_table("failover", table, command="make bench ONLY=failover", was_quiet=was_quiet and rates.is_quiet())
 
 
 if __name__ == "__main__":

@@ -1,9 +1,13 @@
-"""Compares nodes with other task queues in about five minutes, and updates docs/internals/performance.md."""
+"""Compares nodes with other task queues in about five minutes. It needs `nats-server` and `redis-server`.
+
+The tasks have 200 bytes of options and do almost nothing. The time is measured from the first submit until the last
+task has succeeded, with clients, servers and workers on this machine. Each of the other queues has one Python worker
+process, whose code is in `queues`. "Synced" means flushed with `fsync`, and "keys" are `Idempotency-Key` headers.
+"""
 
 import argparse
 import asyncio
 import os
-import re
 import shutil
 import socket
 import subprocess
@@ -17,8 +21,6 @@ from tests.bench import rates
 from tests.support.ports import reserve_ports
 from tests.support.servers import find_program, run_redis, run_server
 
-PAGE = Path(__file__).parents[2] / "docs" / "internals" / "performance.md"
-TABLE = re.compile(r"(?<=<!-- make bench ONLY=peers -->\n).*?(?=<!-- end -->)", re.DOTALL)
 CLIENTS = 64
 ROUNDS = 2
 """The speed of a shared machine can halve for a minute. So all take turns, and the best round of each counts."""
@@ -71,29 +73,13 @@ def measure_nodes(count: int, batch: int = 500) -> float:
 
 def _measure_round(python: str) -> tuple[dict[str, float], dict[int, float]]:
     peers = {name: measure_peer(python, module, server) for name, (module, server, _) in PEERS.items()}
-    return peers, {count: measure_nodes(count) for count in (1, 2, 3)}
+    return peers, {count: measure_nodes(count) for count in (1, 3)}
 
 
 def measure_single_posts() -> float:
     with rates.run_nodes(1, "local") as ((url,), _):
         asyncio.run(rates.post_tasks(url, 500, CLIENTS))
         return asyncio.run(rates.post_tasks(url, 15_000, CLIENTS))
-
-
-def render_plot(panels: dict[str, dict[int, float]]) -> str:
-    """An SVG with bars of tasks a second, and a panel for each title."""
-    most = max(rate for bars in panels.values() for rate in bars.values())
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {260 * len(panels)} 230" text-anchor="middle"',
-        'font-family="sans-serif" font-size="11"><rect width="100%" height="100%" fill="white"/>',
-    ]
-    for panel, (title, bars) in enumerate(panels.items()):
-        parts.append(f'<text x="{260 * panel + 130}" y="220" font-size="13">{title}</text>')
-        for number, (label, rate) in enumerate(bars.items()):
-            x, height = round(260 * panel + 20 + 220 * (number + 0.5) / len(bars)), round(160 * rate / most)
-            parts.append(f'<rect x="{x - 18}" y="{180 - height}" width="36" height="{height}" fill="#06c"/>')
-            parts.append(f'<text x="{x}" y="{175 - height}">{rate:,.0f}/s</text><text x="{x}" y="196">{label:,}</text>')
-    return "\n".join([*parts, "</svg>\n"])
 
 
 def main() -> None:
@@ -113,27 +99,18 @@ def main() -> None:
     rows = [(name, kept, max(peers[name] for peers, _ in rounds)) for name, (_, _, kept) in PEERS.items()]
     best = max(rate for _, _, rate in rows)
     quiet &= rates.is_quiet()
-    by_nodes = {count: max(nodes[count] for _, nodes in rounds) for count in (1, 2, 3)}
-    by_batch = {batch: measure_nodes(1, batch) for batch in (1, 10, 100)} | {500: by_nodes[1]}
-    by_pending = {tasks: rates.measure_restart(tasks).rate for tasks in (100_000, 300_000, 600_000)}
+    by_nodes = {count: max(nodes[count] for _, nodes in rounds) for count in (1, 3)}
     rows += [
         ("1 node, 500 tasks a request", "synced", by_nodes[1]),
         ("3 nodes with 3 copies, 500 tasks a request", "synced by 2 nodes", by_nodes[3]),
         (f"1 node, 1 task a request, {CLIENTS} clients without keys", "synced", measure_single_posts()),
-        (f"1 node, 1 task a request, {rates.CONNECTIONS} clients with keys", "synced", by_batch[1]),
+        (f"1 node, 1 task a request, {rates.CONNECTIONS} clients with keys", "synced", measure_nodes(1, batch=1)),
     ]
     noise = "" if quiet and rates.is_quiet() else " Other programs were busy, so the rates are not comparable."
     text = f"Measured on {rates.describe_machine()}.{noise}\n\n"
     text += "| system | an accepted task is | tasks/s | against the best other queue |\n|---|---|---:|---:|\n"
     text += "".join(f"| {name} | {kept} | {rate:,.0f} | {rate / best:.2f} |\n" for name, kept, rate in rows)
     print(text)
-    PAGE.write_text(TABLE.sub(text, PAGE.read_text()))
-    panels = {
-        "tasks in a request": by_batch,
-        "nodes on one machine": by_nodes,
-        "tasks pending at a restart": by_pending,
-    }
-    PAGE.with_suffix(".svg").write_text(render_plot(panels))
 
 
 if __name__ == "__main__":

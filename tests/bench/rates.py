@@ -40,7 +40,6 @@ CONNECTIONS = 4
 MAX_TASK_RATE = 200_000
 """Tasks a second that no mesh here reaches. Asking for the end any sooner would only slow the nodes down."""
 
-Row = tuple[str, str, str, str]
 """what was measured, the rate or the cost, the latency of control, the mark"""
 
 
@@ -301,17 +300,10 @@ def read_resident_bytes(process: psutil.Process) -> int:
     return sum(member.memory_info().rss for member in _list_process_tree(process))
 
 
-def format_table(rows: Sequence[Row]) -> str:
-    """A Markdown table, columns aligned."""
-    head: Row = ("measured", "here", "control meanwhile", "mark")
-    widths = [max(len(row[i]) for row in (head, *rows)) for i in range(len(head))]
-    rule = ["-" * width for width in widths]
-    padded = [[cell.ljust(width) for cell, width in zip(row, widths, strict=True)] for row in (head, *rows)]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in (padded[0], rule, *padded[1:]))
-
-
 def describe_machine() -> str:
-    return f"{os.cpu_count()} cores, Python {platform.python_version()}"
+    model = re.search(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    cores = f"{os.cpu_count()} cores ({model[1] if model else platform.machine()})"
+    return f"{cores} with {psutil.virtual_memory().total / 2**30:.0f} GiB and Python {platform.python_version()}"
 
 
 def is_quiet() -> bool:

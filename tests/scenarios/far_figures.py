@@ -4,12 +4,12 @@ Three regions of two real nodes each, in network namespaces, with a delay and a 
 its client sees it, from the node's own region. The lag of the copy is the time from the answer until the lists of both
 other regions have the task: one of them has the copy, and looks into it; the other asks the home region. So does the
 time from a heal until what was submitted inside the cut region is in the lists outside, and the other way round.
+
+Without options, it writes the table of docs/internals/benchmarks.md.
 """
 
 import argparse
 import asyncio
-import os
-import platform
 import random
 import sys
 import tempfile
@@ -18,8 +18,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.bench.failover import format_quantiles
-from tests.bench.rates import format_table
+from tests.bench.failover import format_times
+from tests.bench.results_page import format_markdown, publish_table
 from tests.scenarios.mesh import Node, submit_task, wait_until
 from tests.support.regions import RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
@@ -106,22 +106,25 @@ class RegionFigures:
         return seen, merged
 
 
-async def measure_regions(args: argparse.Namespace, folder: Path) -> list[tuple[str, str, str, str]]:
+async def measure_regions(args: argparse.Namespace, folder: Path) -> list[tuple[str, str]]:
     rng = random.Random(args.seed)
     async with RegionMesh(folder, delay=args.delay, loss=args.loss, profile="lan") as mesh:
         write_source(mesh.root)
         figures = RegionFigures(mesh, rng)
-        rows = [("between idle regions", f"{await figures.measure_idle_traffic() / 1000:.1f} kB/s in all", "", "")]
+        rows = [("traffic between idle regions", f"{await figures.measure_idle_traffic() / 1000:.1f} kB/s in all")]
         for what, seconds in (await figures.measure_submits(args.rounds)).items():
-            rows.append((f"submit, {what}", format_quantiles(seconds), "", ""))
-        rows.append(("lag of the copy", format_quantiles(await figures.measure_lags(args.rounds)), "", ""))
+            rows.append((f"submit, {what}", format_times(seconds)))
+        rows.append(("lag of the copy in another region", format_times(await figures.measure_lags(args.rounds))))
         heals = []
         for number in range(args.heals):
             heals.append(await figures.measure_heal(number))
             print(f"heal {number + 1}: {heals[-1]}", file=sys.stderr, flush=True)
-        rows.append(("heal to all see all", format_quantiles([seen for seen, _ in heals]), "", ""))
+        rows.append(("end of a partition, until all nodes see each other", format_times([seen for seen, _ in heals])))
         rows.append(
-            ("heal to what either side was given is known", format_quantiles([merged for _, merged in heals]), "", "")
+            (
+                "end of a partition, until each side lists the other's new tasks",
+                format_times([merged for _, merged in heals]),
+            )
         )
         return rows
 
@@ -130,13 +133,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.scenarios.far_figures", description=__doc__)
     parser.add_argument("--delay", type=float, default=0.06, help="seconds, one way")
     parser.add_argument("--loss", type=float, default=0.01, help="share of the packets")
-    parser.add_argument("--rounds", type=int, default=30, help="submits and lags")
+    parser.add_argument("--rounds", type=int, default=20, help="submits and lags")
     parser.add_argument("--heals", type=int, default=5)
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
-    print(f"{os.cpu_count()} cores, Python {platform.python_version()}, {vars(args)}", flush=True)
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
-        print(format_table(asyncio.run(measure_regions(args, Path(folder)))))
+        table = format_markdown(("measured", "result"), asyncio.run(measure_regions(args, Path(folder))))
+    print(table)
+    if not sys.argv[1:]:
+        publish_table("regions", table, command="python -m tests.scenarios.far_figures")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """`make sim-day`: how many submits a mesh of three answers in a simulated day of faults. Exit 1 below 99.99 %.
 
 The cores, their gossip and their replication are real. The client is a model of `collect_node.client.connection` with
-its
-pauses: it reaches all nodes, and asks one after the other with the same key. No request is left out of the count.
+its pauses: it reaches all nodes, and asks one after the other with the same key. No request is left out of the count.
+
+A run of 24 hours takes about five minutes of CPU time, and writes the table of docs/internals/benchmarks.md.
 """
 
 import sys
@@ -13,6 +14,7 @@ from collect_node.client.connection import MIN_ROUNDS, TIMEOUT, compute_retry_de
 from gossip.config import SwimConfig
 from node.core.user_facts import split_submit
 from sharding.slots import DEFAULT_REGION
+from tests.bench.results_page import format_markdown, publish_table
 from tests.sim import faults
 from tests.sim.disk import RecordId
 from tests.sim.model import make_spec
@@ -152,11 +154,14 @@ def main(hours: int) -> int:
         if outcome.rounds > MIN_ROUNDS or not outcome.answered:
             print(f"{outcome.context}; {'answered' if outcome.answered else 'GIVEN UP'} after {outcome.seconds:.1f} s")
     times = [outcome.seconds for outcome in outcomes if outcome.answered]
-    print(f"{sum(count for count, _ in played):,} short faults and {len(played)} long ones")
-    for limit in (1, 5, 10):
-        print(f"within {limit} s: {sum(time <= limit for time in times) / len(outcomes):.3%}")
     share = len(times) / len(outcomes)
-    print(f"{len(times):,} of {len(outcomes):,} answered: {share:.3%}; the slowest after {max(times):.1f} s")
+    rows = [(f"within {limit} s", f"{sum(time <= limit for time in times) / len(outcomes):.3%}") for limit in (1, 5)]
+    rows.append((f"at all, the slowest after {max(times):.1f} s", f"{share:.3%}"))
+    fault_count = sum(count + 1 for count, _ in played)
+    table = format_markdown(("answered", f"of {len(outcomes):,} submits, under {fault_count:,} faults"), rows)
+    print(table)
+    if hours == 24:
+        publish_table("availability", table, command="make sim-day")
     return int(share < 0.9999)
 
 

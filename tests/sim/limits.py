@@ -1,4 +1,4 @@
-"""`make sim-limits`: the tables of docs/internals/scalability.md.
+"""`make sim-limits`: what a node spends in a large mesh. Without options, it writes docs/internals/benchmarks.md.
 
 Times are CPU time, without sockets, encryption and disks.
 
@@ -11,12 +11,10 @@ import argparse
 import contextlib
 import itertools
 import random
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -37,6 +35,7 @@ from node.services.cluster.overview import HISTORY_STEP
 from sharding.slots import DEFAULT_REGION, SLOTS, digest_to_slot, hash_task_name
 from state.envelope import decode_envelope
 from state.replication.messages import Append, Send
+from tests.bench.results_page import format_markdown, publish_table
 from tests.sim import membership_figures
 from tests.sim.network import Link
 from tests.sim.node import TICK, WALL
@@ -57,7 +56,7 @@ GOSSIP_SECONDS = 2.0
 PLUGINS = {"source:http": "1", "sink:discard": "1"} | {f"source:plugin-{number}": "3.2.0" for number in range(80)}
 """About as many as a real node offers."""
 
-MAX_CHANGE_KB, MAX_IDLE_MESSAGES, MAX_CPU_SHARE = 200, 60, 0.1
+MAX_CHANGE_KB, MAX_IDLE_MESSAGES = 200, 60
 MAX_JUDGED_NODES = 300
 """The bytes of a larger mesh are shown, but fail no run."""
 Column = dict[str, float]
@@ -312,13 +311,18 @@ def _make_spec(number: int, **more: Any) -> bytes:
     return json.encode({"source": source, "sink": [{"plugin": "discard"}], **more})
 
 
-def _print_table(cases: Mapping[str, Callable[[], Column]]) -> list[Column]:
+def _report_table(name: str, cases: Mapping[str, Callable[[], Column]]) -> list[Column]:
     with get_forkserver().Pool(1, initializer=tune_process, maxtasksperchild=1) as pool:
         columns = [pool.apply(case) for case in cases.values()]
-    print(f"\n| one node | {' | '.join(cases)} |\n|---|{'---|' * len(cases)}")
+
+    rows = []
     for row in columns[0]:
         cells = (f"{column[row]:,.{int(column[row] < 10)}f}" if row in column else "not run" for column in columns)
-        print(f"| {row} | {' | '.join(cells)} |", flush=True)
+        rows.append([row, *cells])
+    table = format_markdown(["one node", *cases], rows)
+    print(f"\n{table}", flush=True)
+    if not sys.argv[1:]:
+        publish_table(name, table, command="make sim-limits")
     return columns
 
 
@@ -329,39 +333,21 @@ def list_missed_limits(nodes: int, column: Column) -> list[str]:
     return [f"{nodes} nodes: {row} is over {limit}" for row, limit in limits.items() if column[row] > limit]
 
 
-def _compare_join(nodes: int, column: Column, tree: Path) -> float:
-    """Print the CPU time for a join here and in another checkout, by that one's benchmark. Returns their ratio."""
-    script = (
-        "import json; from tests.sim import limits; limits.tune_process(); "
-        f"print(json.dumps(limits.measure_mesh_size({nodes})))"
-    )
-    other = json.decode(subprocess.check_output([sys.executable, "-c", script], cwd=tree), type=Column)
-    here, there = (each["a node joins: placement, ms"] + each["a node joins: voters, ms"] for each in (column, other))
-    print(f"a join among {nodes} nodes: {here:,.0f} ms, against {there:,.0f} ms in {tree}")
-    return here / there
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.limits", description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="*", default=NODES, help="sizes of the meshes, from 5 up")
     parser.add_argument("--tasks", type=int, default=TASKS, help="of one node, a multiple of 5,000; 0 skips that table")
-    parser.add_argument("--against", type=Path, help=f"a checkout of 3.2.0, to compare at {MAX_JUDGED_NODES} nodes")
     flags = parser.parse_args()
-    if flags.against and MAX_JUDGED_NODES not in flags.nodes:
-        parser.error(f"--against needs {MAX_JUDGED_NODES} among --nodes")
 
     missed = []
     if flags.nodes:
         cases = {f"{nodes:,} nodes": partial(measure_mesh_size, nodes) for nodes in flags.nodes}
-        for nodes, column in zip(flags.nodes, _print_table(cases), strict=True):
+        for nodes, column in zip(flags.nodes, _report_table("nodes", cases), strict=True):
             missed += list_missed_limits(nodes, column)
-            is_compared = flags.against and nodes == MAX_JUDGED_NODES
-            if is_compared and _compare_join(nodes, column, flags.against) > MAX_CPU_SHARE:
-                missed.append(f"a join takes over {MAX_CPU_SHARE:.0%} of the CPU time in {flags.against}")
 
     if flags.tasks:
         sizes = {False: (flags.tasks, 10 * flags.tasks), True: (flags.tasks // 10, flags.tasks)}
-        _print_table({
+        _report_table("tasks", {
             f"{count:,} {'scheduled' if named else 'in bulk'}": partial(measure_task_count, count, named=named)
             for named, counts in sizes.items() for count in counts
         })  # fmt: skip

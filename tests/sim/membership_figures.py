@@ -1,9 +1,7 @@
 """Measure the speed and the traffic of the production membership state machine.
 
-`python -m tests.sim.membership --n 3 10 100 1000 --loss 0 5 25 --seeds 20` prints the table in
-`docs/internals/membership.md`.
-Each value is the median over the seeds, unless its heading says otherwise. It runs on one core; n = 1000 takes some
-minutes per seed.
+Without options, `python -m tests.sim.membership` writes the table of docs/internals/benchmarks.md, which explains its
+columns. It runs on one core; `--n 1000` takes some minutes for each seed.
 """
 
 import argparse
@@ -22,6 +20,7 @@ from gossip.config import SwimConfig
 from gossip.effects import SetMeta
 from gossip.identity import NodeId
 from gossip.member import MemberState
+from tests.bench.results_page import publish_table
 from tests.sim.membership import GossipMesh, ObservedChange
 from tests.sim.network import Link
 
@@ -52,7 +51,6 @@ class Figures:
     healed: list[float] = field(default_factory=list)
     false_deaths: int = 0
     idle_hours: float = 0.0
-    handled: int = 0
     seconds: float = 0.0
     seeds: int = 0
 
@@ -226,7 +224,6 @@ def measure_figures(
             mesh = build_settled_mesh(n, seed, PROFILES[profile](), Link(loss=loss / 100))
             for part in wanted:
                 MEASURES[part](mesh, figures)
-            figures.handled += mesh.network.kinds["delivered"]
         figures.seeds += 1
     figures.seconds += time.process_time() - started
     return figures
@@ -240,34 +237,34 @@ def format_row(n: int, loss: float, figures: Figures) -> str:
         return f"{format_median(values)} ({max(values):.1f})" if values else "-"
 
     rate = figures.false_deaths / figures.idle_hours if figures.idle_hours else math.nan
-    cost = figures.seconds / max(1, figures.handled) * 1e6
     still = [f"{sum(deaths) / len(deaths):.2f}" if deaths else "-" for deaths in (figures.stalled, figures.stopped)]
     return (
         f"| {n} | {loss:g} % | {figures.seeds} | {format_median(figures.idle)} "
         f"| {format_median(figures.half)} / {format_median(figures.everybody)} "
         f"| {format_median_and_max(figures.suspected)} | {format_median_and_max(figures.dead)} | "
         f"{format_median_and_max(figures.known)} "
-        f"| {rate:.2f} | {still[0]} / {still[1]} | {format_median_and_max(figures.healed)} | {cost:.0f} |"
+        f"| {rate:.2f} | {still[0]} / {still[1]} | {format_median_and_max(figures.healed)} |"
     )
 
 
 HEAD = (
-    "| n | loss | seeds | messages /node/s | change known to half / all, s | first suspect (max), s "
-    "| first dead (max), s | all know (max), s | false deaths /node-hour | deaths with members frozen 2 / 8 s "
-    "| healed after (max), s | CPU, us/message |\n|" + "---|" * 12
+    "| nodes | packet loss | seeds | messages of a node, a second | a change reaches half / all, s "
+    "| crash: first suspected, s | first declared dead, s | all know, s | false deaths in a node-hour "
+    "| deaths with freezes of 2 / 8 s | partition healed, s |\n|" + "---|" * 11
 )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--n", type=int, nargs="+", default=[3, 10, 100])
-    parser.add_argument("--loss", type=float, nargs="+", default=[0.0, 5.0, 25.0], help="percent")
-    parser.add_argument("--seeds", type=int, default=5)
+    parser.add_argument("--n", type=int, nargs="+", default=[3, 30, 300])
+    parser.add_argument("--loss", type=float, nargs="+", default=[0.0, 5.0], help="percent")
+    parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--profile", choices=sorted(PROFILES), default="lan")
     parser.add_argument("--parts", choices=PARTS, nargs="+", default=list(PARTS))
     parser.add_argument("--budget", type=float, default=math.inf, help="CPU seconds a row: fewer seeds then")
     options = parser.parse_args()
     gc.disable()  # the collector walks the members of all machines for nothing; one seed's are freed at its end
+    lines = [HEAD]
     print(HEAD)
     for n in options.n:
         for loss in options.loss:
@@ -277,5 +274,7 @@ def main() -> None:
                 gc.collect()
                 if figures.seconds > options.budget:
                     break
-            print(format_row(n, loss, figures))
-            sys.stdout.flush()
+            lines.append(format_row(n, loss, figures))
+            print(lines[-1], flush=True)
+    if not sys.argv[1:]:
+        publish_table("membership", "\n".join(lines), command="python -m tests.sim.membership")

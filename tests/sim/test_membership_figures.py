@@ -1,4 +1,4 @@
-"""The figures of membership in small: no worse than what is known of the protocol (docs/internals/membership.md)."""
+"""The figures of membership in small: no worse than what is known of the protocol (docs/internals/benchmarks.md)."""
 
 from statistics import median
 

@@ -3,8 +3,9 @@
 Tasks are submitted in rounds over HTTP, all ended ones are archived as they would be (profile `local`: three seconds
 after a slot falls quiet), and after each round the nodes are measured. `--plot FILE` draws the table as SVG.
 
-`docs/internals/soak.md` has 2,000,000 tasks through three nodes: 152 MB of memory, at most 60 MB of log,
-50 MB of archive.
+Finished tasks use no memory. A node keeps a few kilobytes for each slot that has ever been used, so its memory grows
+until all 4,096 have been. The log is compacted, and so needs at most two files. The archive has one row for each
+submission of finished tasks, and grows until `state.retention` expires them.
 """
 
 import argparse

@@ -1,5 +1,6 @@
 """Measures what a history of ended tasks costs, in about twenty minutes. Fails if a figure misses its limit.
 
+The part `footprint`, run alone, writes its table into docs/internals/benchmarks.md.
 For a quick look: `make bench ONLY=history ARGS='node --scale 0.1'`.
 """
 
@@ -14,9 +15,11 @@ import uvloop
 from tests.bench import rates
 from tests.bench.figures import Figure
 from tests.bench.history import aged, footprint, join
+from tests.bench.results_page import publish_table
 from tests.bench.small_tasks.lab import Lab, Sink, run_api, run_database
 
 WAITING_TASKS = 500_000
+HEAD = "| measured | result | limit | remark |\n|---|---:|---|---|"
 
 
 async def report_join(lab: Lab, _: Sink) -> AsyncIterator[Figure]:
@@ -55,10 +58,12 @@ def main() -> int:
     if unknown := set(flags.parts) - PARTS.keys():
         parser.error(f"unknown parts: {', '.join(sorted(unknown))}; choose from {', '.join(PARTS)}")
 
-    print("| measured | result | limit | remark |\n|---|---:|---|---|", flush=True)
+    print(HEAD, flush=True)
     with run_api() as api:
         figures = uvloop.run(report_parts(Lab(api, flags.scale), flags.parts or list(PARTS)))
     print(f"Measured on {rates.describe_machine()}.")
+    if flags.parts == ["footprint"] and flags.scale == 1:
+        publish_table("footprint", footprint.format_table(figures), command="make bench ONLY=history ARGS=footprint")
     return 0 if all(figure.is_good for figure in figures) else 1
 
 

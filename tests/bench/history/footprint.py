@@ -1,13 +1,14 @@
 """Measures what an ended task leaves on a node and in the sink. Bytes for a task are also megabytes for a million."""
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
 import asyncpg
 
 from sharding.slots import GROUP_LINES
 from tests.bench.figures import Figure
 from tests.bench.history import tasks, usage
+from tests.bench.results_page import format_markdown
 from tests.bench.small_tasks.lab import Lab, Sink
 from tests.scenarios.mesh import Node
 
@@ -46,8 +47,18 @@ async def report_footprint(lab: Lab, sink: Sink) -> AsyncIterator[Figure]:
             for name, size in (await _measure_sizes(node, database)).items():
                 yield Figure(f"{kind}: {name}", (size - before[name]) / len(numbers), "bytes a task")
             memory = usage.measure_memory(node)
-            remark = f"and {memory['workers'] / 1e6:.0f} MB in the workers"
-            yield Figure(f"{kind}: memory afterwards", memory["main process"] / 1e6, "MB", remark)
+            yield Figure(f"{kind}: memory of the main process afterwards", memory["main process"] / 1e6, "MB")
+            yield Figure(f"{kind}: memory of the workers afterwards", memory["workers"] / 1e6, "MB")
+
+
+def format_table(figures: Sequence[Figure]) -> str:
+    """Format the figures of `report_footprint` with one column for each kind of task."""
+    rows: dict[str, dict[str, str]] = {}
+    for figure in figures:
+        kind, _, name = figure.name.partition(": ")
+        rows.setdefault(f"{name}, {figure.unit}", {})[kind] = f"{figure.value:,.0f}"
+    kinds = next(iter(rows.values()))
+    return format_markdown(["", *kinds], ([name, *cells.values()] for name, cells in rows.items()))
 
 
 async def _measure_sizes(node: Node, database: asyncpg.Pool) -> dict[str, int]:

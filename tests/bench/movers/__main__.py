@@ -1,7 +1,7 @@
 """`make bench ONLY=movers`: copies a table with a node, DuckDB, dlt and Sling, and checks each copy.
 
-Without options it runs everything, and writes the chart and the tables of docs/internals/performance.md.
-It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL and MariaDB.
+Without options it runs all parts. It fails if a copy is wrong, or a figure is above its limit. It needs Linux,
+PostgreSQL and MariaDB.
 """
 
 import argparse
@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from tests.bench import rates
 from tests.bench.movers import loading, report, transforming
 from tests.bench.movers.jobs import JOBS, TOOLS, Job
 from tests.bench.movers.lineitem import open_lab
@@ -39,35 +38,26 @@ def check_limits(limits: Iterable[report.Limit]) -> bool:
     return all(limit.is_met for limit in limits)
 
 
-def compare_tools(flags: argparse.Namespace, *, write: bool) -> bool:
+def compare_tools(flags: argparse.Namespace) -> bool:
     jobs = [JOBS[name] for name in (flags.jobs or ",".join(JOBS)).split(",")]
     tools = [tool for tool in TOOLS if tool.startswith(tuple(flags.tools.split(",")))]
-    quiet = not write or rates.is_quiet()
     measurements, copy_wal = asyncio.run(measure_jobs(flags.environment, flags.rows, jobs, tools, flags.rounds))
     results, correct = report.select_best(measurements), not any(result.error for result in measurements)
-    if write and correct:
-        machine = rates.describe_machine() + ("" if quiet and rates.is_quiet() else "; other programs were busy")
-        report.write_comparison(results, copy_wal, report.render_summary(results, flags.rows, machine))
     return check_limits(report.list_limits(results, copy_wal)) and correct
 
 
-def compare_memory(flags: argparse.Namespace, *, write: bool) -> bool:
+def compare_memory(flags: argparse.Namespace) -> bool:
     jobs = [JOBS[name] for name in (flags.jobs or MEMORY_JOBS).split(",")]
     sizes = [asyncio.run(measure_jobs(flags.environment, rows, jobs, ["ours"]))[0] for rows in report.MEMORY_ROWS]
     if any(result.error for measurements in sizes for result in measurements):
         return False
     pairs = list(zip(*sizes, strict=True))
-    if write:
-        report.replace_block(
-            ROOT / "docs" / "internals" / "performance.md", "movers, memory", report.render_memory_table(pairs)
-        )
     return check_limits(report.list_memory_limits(pairs))
 
 
 def compare_transforms(flags: argparse.Namespace) -> bool:
     limit, table = asyncio.run(transforming.compare_transforms(flags.environment, flags.rounds))
     print(f"\n{table}")
-    report.replace_block(ROOT / "docs" / "internals" / "performance.md", "movers, transforms", table)
     return check_limits([limit])
 
 
@@ -98,9 +88,9 @@ def main() -> int:
     is_complete = not (flags.jobs or flags.tools)
     passed = []
     if flags.part in (None, "speed"):
-        passed.append(compare_tools(flags, write=is_complete))
+        passed.append(compare_tools(flags))
     if flags.part == "memory" or (is_complete and not flags.part):
-        passed.append(compare_memory(flags, write=is_complete))
+        passed.append(compare_memory(flags))
     if flags.part == "loading" or (is_complete and not flags.part):
         passed.append(loading.compare_loads(flags.loads, 5 * flags.rows, flags.rounds))
     if flags.part == "transforms" or (is_complete and not flags.part):

@@ -4,30 +4,29 @@ A "real" task has named connections, a token, a transform, a rate key and a prio
 row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "empty" task does neither.
 
 CPU times are compared within one run, mostly with a plain loop of aiohttp and asyncpg. Latencies and rates need a quiet
-host. A run of all rows at the full scale updates docs/internals/performance.md.
+host. A run at the full scale updates each table of docs/internals/benchmarks.md whose rows it has measured.
 """
 
 import argparse
 import itertools
 import math
-import re
 import statistics
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 
 import uvloop
 
 from tests.bench import rates, ratios
 from tests.bench.figures import LIMITS, Figure
-from tests.bench.peers import PAGE
+from tests.bench.results_page import publish_table
 from tests.bench.small_tasks import calls, meters, paced, workloads
 from tests.bench.small_tasks.against import COMPARISONS, compare_costs
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
 from tests.bench.small_tasks.probe import Request
 
-TABLE = re.compile(r"(?<=<!-- make bench ONLY=small-tasks -->\n).*?(?=<!-- end -->)", re.DOTALL)
+HEAD = "| measured | result | limit | remark |\n|---|---:|---|---|"
 REAL_TASKS = 20_000
 FETCH_TASKS = 20_000
 SLOW_TASKS = 4000
@@ -81,18 +80,19 @@ async def report_three_nodes(lab: Lab) -> AsyncIterator[Figure]:
 
 async def report_growth(lab: Lab) -> AsyncIterator[Figure]:
     """Show how the cost of a real task grows with the mesh, apart from what its nodes spend without tasks."""
+    ratios_to_loop = {}
     for nodes in MESH_SIZES:
         async with run_database("PostgreSQL") as sink:
             loop = await measure_plain_loop(lab, sink)
             cost = await meters.measure_mesh_cost(lab, sink, nodes, TASKS_PER_NODE)
 
-        mesh = f"mesh of {nodes}"
-        remark = (
-            f"{cost.rate:,.0f} tasks/s, {cost.task_cpu * 1000:.2f} ms each, {cost.main_cpu * 1000:.2f} ms of it in "
-            f"main processes; {cost.total_cpu * 1000:.2f} ms with the idle cost"
-        )
-        yield Figure(f"{mesh}, an idle node", 100 * cost.idle_cpu, "% of a core")
-        yield Figure(f"{mesh}, real without the idle cost", cost.task_cpu / loop, LOOP, remark)
+        ratios_to_loop[nodes] = cost.task_cpu / loop
+        yield Figure(f"mesh of {nodes}, an idle node", 100 * cost.idle_cpu, "% of a core")
+        if nodes > 1:
+            remark = f"{cost.main_cpu / cost.task_cpu:.0%} of it in the main processes"
+            yield Figure(
+                f"mesh of {nodes}, a real task", ratios_to_loop[nodes] / ratios_to_loop[1], "x one node", remark
+            )
 
 
 async def report_calls(lab: Lab) -> AsyncIterator[Figure]:
@@ -264,10 +264,13 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
 }
 
 
-async def report_rows(lab: Lab, rows: Sequence[str]) -> AsyncIterator[Figure]:
-    for row in rows:
-        async for figure in ROWS[row](lab):
-            yield figure
+PAGE_TABLES = {
+    "throughput": ("real", "three-nodes", "single", "empty"),
+    "latency": ("wait", "steady"),
+    "growth": ("growth",),
+    "queues": ("queues",),
+}
+"""The tables of docs/internals/benchmarks.md, and their rows."""
 
 
 async def _print_figures(figures: AsyncIterator[Figure]) -> list[Figure]:
@@ -276,6 +279,21 @@ async def _print_figures(figures: AsyncIterator[Figure]) -> list[Figure]:
         print(figure.format_row(), flush=True)
         printed.append(figure)
     return printed
+
+
+async def _measure_rows(lab: Lab, rows: Sequence[str], against: str | None, rounds: int) -> dict[str, list[Figure]]:
+    if against:
+        with ratios.extract_revision(against) as tree:
+            return {against: await _print_figures(compare_costs(lab, Path(tree), rows, rounds))}
+    return {row: await _print_figures(ROWS[row](lab)) for row in rows}
+
+
+def _publish_tables(measured: Mapping[str, Sequence[Figure]], *, was_quiet: bool) -> None:
+    for name, rows in PAGE_TABLES.items():
+        if measured.keys() >= set(rows):
+            table = "\n".join([HEAD, *(figure.format_row() for row in rows for figure in measured[row])])
+            command = f'make bench ONLY=small-tasks ARGS="{" ".join(rows)}"'
+            publish_table(name, table, command=command, was_quiet=was_quiet)
 
 
 def main() -> int:
@@ -293,21 +311,15 @@ def main() -> int:
         parser.error(f"{meters.PEERS_PYTHON} is missing; `make bench ONLY=small-tasks` installs it")
 
     was_quiet = rates.is_quiet()
-    head = "| measured | result | limit | rate and CPU time, or median |\n|---|---:|---|---|"
-    print(head, flush=True)
-    with run_api() as api, ratios.extract_revision(flags.against) as tree:
-        lab = Lab(api, flags.scale)
-        measured = compare_costs(lab, Path(tree), rows, flags.rounds) if flags.against else report_rows(lab, rows)
-        figures = uvloop.run(_print_figures(measured))
+    print(HEAD, flush=True)
+    with run_api() as api:
+        measured = uvloop.run(_measure_rows(Lab(api, flags.scale), rows, flags.against, flags.rounds))
 
-    machine = f"Measured on {rates.describe_machine()}."
-    if not (was_quiet and rates.is_quiet()):
-        machine += " Other programs were busy, so rates and latencies are not comparable."
-    print(machine)
-    if not (flags.rows or flags.against) and flags.scale == 1:
-        text = "\n".join([machine, "", head, *(figure.format_row() for figure in figures), ""])
-        PAGE.write_text(TABLE.sub(text, PAGE.read_text()))
-    return 0 if all(figure.is_good for figure in figures) else 1
+    was_quiet = was_quiet and rates.is_quiet()
+    print(f"Measured on {rates.describe_machine()}.{'' if was_quiet else ' Other programs were busy.'}")
+    if flags.scale == 1:
+        _publish_tables(measured, was_quiet=was_quiet)
+    return 0 if all(figure.is_good for figures in measured.values() for figure in figures) else 1
 
 
 if __name__ == "__main__":

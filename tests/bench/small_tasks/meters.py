@@ -101,15 +101,11 @@ class MeshCost(NamedTuple):
         idle_cpu: The CPU seconds of one node in a second without tasks.
         task_cpu: The CPU seconds of all nodes for one task, without what they would have spent in that time anyway.
         main_cpu: The part of `task_cpu` that the main processes take.
-        total_cpu: The CPU seconds of all nodes for one task, including their idle cost.
-        rate: Tasks a second.
     """
 
     idle_cpu: float
     task_cpu: float
     main_cpu: float
-    total_cpu: float
-    rate: float
 
 
 async def measure_mesh_cost(lab: Lab, sink: Sink, nodes: int, tasks_per_node: int) -> MeshCost:
@@ -142,8 +138,6 @@ async def measure_mesh_cost(lab: Lab, sink: Sink, nodes: int, tasks_per_node: in
         idle_cpu=idle.cpu / idle.seconds / nodes,
         task_cpu=(busy.cpu - idle.cpu * idle_share) / count,
         main_cpu=(busy.main_cpu - idle.main_cpu * idle_share) / count,
-        total_cpu=busy.cpu / count,
-        rate=count / busy.seconds,
     )
 
 

@@ -3,5 +3,5 @@
 api     the REST API that one job reads
 jobs    creates the data of each job, and has its two commands and the comparison of a copy with its source
 lab     the servers, a link with a long round trip, and the meter for one command
-report  the limits, and the table of docs/internals/performance.md
+report  the limits, and the table of docs/internals/benchmarks.md
 """

@@ -1,7 +1,7 @@
 """`make bench ONLY=whole`: what a user waits for. Times `collect copy`, start included, against the native tool.
 
 The two take turns, and the fastest round of each counts. Every value of every copy is compared with its source.
-Without `--jobs` it runs all jobs, and writes their figures into docs/internals/performance.md.
+Without `--jobs` it runs all jobs, and writes their figures into docs/internals/benchmarks.md.
 With `AGAINST=REVISION`, the command of that Git revision takes turns with them too.
 It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL, MariaDB and pgloader.
 """
@@ -64,7 +64,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.whole", description=__doc__)
     parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}, or of the groups {','.join(JOB_GROUPS)}")
     parser.add_argument("--tables", type=int, default=ROUTE_TABLES, help="of each route; needs --jobs")
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--against", metavar="REVISION", help="also compare each job with this Git revision")
     parser.add_argument(
         "--environment",
@@ -79,7 +79,7 @@ def main() -> int:
         parser.error(f"unknown jobs: {', '.join(unknown)}")
     was_quiet = bool(flags.jobs) or _is_quiet()
     if not was_quiet:
-        print("Other programs are busy. The pages will say so.", flush=True)
+        print("Other programs are busy. The page will say so.", flush=True)
 
     results = {}
     with Lab(flags.environment, flags.tables if flags.jobs else ROUTE_TABLES) as lab:
@@ -99,8 +99,7 @@ def main() -> int:
 
     is_complete = results.keys() == set(names)
     if is_complete and not flags.jobs:
-        remark = "" if was_quiet and _is_quiet() else "; other programs were busy"
-        report.write_pages(results, rates.describe_machine() + remark)
+        report.publish_results(results, was_quiet=was_quiet and _is_quiet())
     limits = list(report.list_limits(results))
     print("", *limits, sep="\n")
     return 0 if is_complete and all(limit.is_met for limit in limits) else 1

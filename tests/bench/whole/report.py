@@ -1,13 +1,13 @@
-"""Holds the measurements against their limits, and renders the tables of the documentation."""
+"""Holds the measurements against their limits, and renders the table of the documentation."""
 
 import statistics
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from tests.bench.movers.report import Limit, replace_block
+from tests.bench.movers.report import Limit
+from tests.bench.results_page import publish_table
 from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, SIZE_JOBS
 from tests.bench.whole.lab import Measurement
-from tests.support.servers import ROOT
 
 MAX_MEAN_RATIO = 2.5
 MAX_RATIO = 4
@@ -67,14 +67,14 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
         yield Limit(f"time over the other revision's, geometric mean of {len(changes)} jobs", mean, MAX_REVISION_RATIO)
 
 
-def write_pages(results: Mapping[str, Result], machine: str) -> None:
+def publish_results(results: Mapping[str, Result], *, was_quiet: bool) -> None:
     """`results`: of all jobs."""
     counted = [name for name in (*MAIN_JOBS, *SIZE_JOBS, *ROUTE_JOBS) if JOBS[name].native_tool != "dlt"]
     mean = statistics.geometric_mean(results[name].ratio for name in counted)
     summary = (
         f"The whole command takes {mean:.1f} times as long as the native tool "
         f"(geometric mean of {len(counted)} jobs), and a nightly incremental run "
-        f"{results['nightly'].ratio:.1f} times as long as dlt ({machine})."
+        f"{results['nightly'].ratio:.1f} times as long as dlt."
     )
     lines = ["| job | `collect copy` | native tool | ratio | our peak memory |", "|---|---:|---:|---:|---:|"]
     lines += [
@@ -82,28 +82,4 @@ def write_pages(results: Mapping[str, Result], machine: str) -> None:
         f"| {result.ratio:.1f} | {result.ours.megabytes} MB |"
         for name, result in results.items()
     ]
-    replace_block(ROOT / "docs" / "internals" / "performance.md", "whole", "\n".join([summary, "", *lines]))
-    (ROOT / "docs" / "internals" / "whole.svg").write_text(render_chart(results))
-
-
-def render_chart(results: Mapping[str, Result]) -> str:
-    """Render an SVG with two bars for each job, in three columns. Each job has its own scale."""
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {46 + 58 * -(-len(results) // 3)}"',
-        'font-family="sans-serif" font-size="11"><rect width="100%" height="100%" fill="white"/>',
-        '<text x="15" y="24" font-size="14" font-weight="bold">Seconds for each command (shorter is better)</text>',
-    ]
-    for number, (name, result) in enumerate(results.items()):
-        x = 15 + 295 * (number % 3)
-        y = 54 + 58 * (number // 3)
-        parts.append(f'<text x="{x}" y="{y}" font-weight="bold">{JOBS[name].title}</text>')
-        bars = [("collect copy", "#0066cc", result.ours), (JOBS[name].native_tool, "#7f8c99", result.native)]
-        for tool, colour, run in bars:
-            y += 14
-            width = max(1, round(150 * run.seconds / max(result.ours.seconds, result.native.seconds)))
-            parts.append(
-                f'<text x="{x}" y="{y + 2}">{tool}</text>'
-                f'<rect x="{x + 76}" y="{y - 8}" width="{width}" height="11" fill="{colour}"/>'
-                f'<text x="{x + 80 + width}" y="{y + 2}">{run.seconds:.2f}</text>'
-            )
-    return "\n".join([*parts, "</svg>\n"])
+    publish_table("whole", "\n".join([summary, "", *lines]), command="make bench ONLY=whole", was_quiet=was_quiet)
