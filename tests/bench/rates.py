@@ -40,8 +40,6 @@ CONNECTIONS = 4
 MAX_TASK_RATE = 200_000
 """Tasks a second that no mesh here reaches. Asking for the end any sooner would only slow the nodes down."""
 
-"""what was measured, the rate or the cost, the latency of control, the mark"""
-
 
 @contextmanager
 def run_nodes(count: int, profile: str, *, code: str = "") -> Iterator[tuple[list[str], list[psutil.Process]]]:
