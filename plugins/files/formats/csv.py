@@ -4,14 +4,12 @@
 and `csv_reader` reads. A file without any quote character is cut into shards at line ends, without parsing it.
 """
 
-import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from collect_node._data import types
 from collect_node._plugin.bookmarks import LAST_RESULT_KEY
-from collect_node._plugin.data import ColumnUse
 from collect_node.plugin import (
     Batch,
     CollectContext,
@@ -25,13 +23,14 @@ from collect_node.plugin import (
 )
 from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.formats.csv_reader import CsvReader
-from plugins.files.formats.csv_types import LayoutPlan, doubt_thousandths, doubt_versions, list_planned_layouts
+from plugins.files.formats.csv_types import LayoutPlan, doubt_thousandths, list_planned_layouts
 from plugins.files.reading.casts import build_declared_cast, declare_fields
-from plugins.files.reading.inference import find_endangered_version, infer_column_type
+from plugins.files.reading.inference import infer_column_type
 from plugins.files.reading.lines import build_boundaries, find_line_starts, read_blocks, split_evenly
 from plugins.files.reading.local_layouts import find_decimal_marks, infer_layouts, may_have_layout, may_have_thousands
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource, FilterFactory
+from plugins.files.reading.versions import doubt_versions
 from plugins.files.stores.inputs import InputFile
 from plugins.shared.records.formats import POINT, STANDARD, compile_layout
 
@@ -59,7 +58,6 @@ class CsvSource(FileSource[CsvOptions]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._loop = asyncio.get_running_loop()
         self._known: Collection[str] = ()
         """Names of columns that say whether the spaces after the delimiters belong to the names."""
 
@@ -115,12 +113,6 @@ class CsvSource(FileSource[CsvOptions]):
         uses = self._ask_for_uses(request, [*names, *(name[1:] for name in names)])
         return [name for name, use in uses.items() if use.stored is not None]
 
-    def _ask_for_uses(self, request: CollectRequest | None, names: Collection[str]) -> Mapping[str, ColumnUse]:
-        """Call it from a thread."""
-        if not (request and request.describe_uses and names):
-            return {}
-        return asyncio.run_coroutine_threadsafe(request.describe_uses(names), self._loop).result()
-
     def _plan_layouts(
         self, segments: Sequence[Segment], remembered: Mapping[str, str], request: CollectRequest | None
     ) -> LayoutPlan:
@@ -134,10 +126,7 @@ class CsvSource(FileSource[CsvOptions]):
         inferred = {field.name: field.type for field in schema.fields if field.inferred and field.name in columns}
         declared = self._list_declared_layouts(segments)
         texts = {name: columns[name] for name, kind in inferred.items() if kind == types.TEXT}
-        if request and not request.replaces_rows:
-            examples = {name: find_endangered_version(name, values) for name, values in texts.items()}
-            versions = {name: example for name, example in examples.items() if example}
-            plan.doubt = doubt_versions(versions, self._ask_for_uses(request, versions))
+        plan.doubt = doubt_versions(request, texts, self._ask_for_uses)
 
         grouped = [name for name, kind in inferred.items() if kind != types.TEXT and may_have_thousands(columns[name])]
         if not (remembered or declared or grouped or any(map(may_have_layout, texts.values()))):

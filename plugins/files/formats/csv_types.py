@@ -129,16 +129,6 @@ def doubt_thousandths(uses: Mapping[str, ColumnUse]) -> NoticeText | None:
     return None
 
 
-def doubt_versions(examples: Mapping[str, str], uses: Mapping[str, ColumnUse]) -> NoticeText | None:
-    """Doubt versions such as 1.10 for columns that earlier runs have made for numbers."""
-    for name, use in uses.items():
-        if use.stored and use.stored != types.TEXT and use.keeps_earlier_rows:
-            version = examples[name]
-            problem = f"{name}: the sink has numbers there, so the version {version} would be {version.rstrip('0')}"
-            return MISREAD_NUMBERS.attach(problem, ("to store the column as text, ", Rerun()))
-    return None
-
-
 def _lacks_thousandths(stored: Type) -> bool:
     """Check whether a column was made for whole numbers, or for amounts with at most two decimals."""
     return stored.kind in types.INTEGER_RANGES or (

@@ -30,6 +30,7 @@ from plugins.files.reading.inference import infer_column_type
 from plugins.files.reading.lines import MAX_LINE_BYTES
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FilterFactory
+from plugins.files.reading.versions import doubt_versions
 from plugins.files.stores.inputs import InputFile
 from plugins.shared.text.decoding import (
     STRICT,
@@ -353,7 +354,7 @@ class XmlSource(SequenceSource[XmlOptions]):
     has_types = False
 
     def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
-        """Also check that the files agree on the record element, if it is detected."""
+        """Also check that the files agree on a detected record element, and that no version would become a number."""
         files = [] if self.options.records else [segment.input_file for segment in spread_evenly(segments)]
         paths = {choose_rows(read_head(file, self.options.encoding), file.name).path: file.name for file in files}
         if len(paths.keys() - {""}) > 1:
@@ -361,7 +362,14 @@ class XmlSource(SequenceSource[XmlOptions]):
             raise Permanent(
                 f"the files suggest different elements as rows: {listed}; set the option records", code="records"
             )
-        super()._plan_schema(request, segments)
+        if not request.needs_schema:
+            return
+
+        self.schema, columns = self._sample_columns(segments)
+        inferred = (field.name for field in self.schema.fields if field.inferred and field.type == types.TEXT)
+        texts = {name: columns[name] for name in inferred if name in columns}
+        if self.options.infer and (doubt := doubt_versions(request, texts, self._ask_for_uses)):
+            self.context.report(doubt)
 
     def _infer_field(self, name: str, values: list[Any], *, is_partition: bool) -> Field:  # noqa: ARG002 -- a hook
         if not all(isinstance(value, str | None) for value in values):

@@ -15,6 +15,7 @@ totals         recognises a last row of totals
 blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
 small_batches  joins the batches of small files
 inference      infers the types of CSV columns
+versions       stops a run that would store a version as a number
 local_layouts  infers how a CSV file writes numbers and dates, such as 1.234,5
 casts          converts text to numbers, dates and other types
 columns        selects rows of Arrow tables and adds fields to them

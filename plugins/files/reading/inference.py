@@ -34,23 +34,15 @@ _PATTERNS = {
 _VERSION_NAME = re.compile(r"(?:^|[\W_])(?i:version)$|[a-z]Version$")
 _VERSION = re.compile(r"\d+(?:\.(?:0|[1-9]\d*))?", re.ASCII)
 """Unlike an amount, a version has no sign, and no zero before its minor number."""
-_ENDANGERED_VERSION = re.compile(r"\d+\.[1-9]\d*0", re.ASCII)
 
 
 def infer_column_type(name: str, texts: Collection[str | None], null_texts: Collection[str] = ()) -> Type:
     """Return the type that all texts spell, but text for versions, since 1.10 as a number is 1.1."""
     kind = infer_text_type(texts, null_texts)
-    return types.TEXT if kind.kind in ("float64", "decimal") and _are_versions(name, texts) else kind
+    return types.TEXT if kind.kind in ("float64", "decimal") and are_versions(name, texts) else kind
 
 
-def find_endangered_version(name: str, texts: Collection[str | None]) -> str | None:
-    """Return a version such as 1.10 that would be another version as a number, if the column has one."""
-    if not _are_versions(name, texts):
-        return None
-    return next((text for text in texts if text and _ENDANGERED_VERSION.fullmatch(text)), None)
-
-
-def _are_versions(name: str, texts: Collection[str | None]) -> bool:
+def are_versions(name: str, texts: Collection[str | None]) -> bool:
     """Check whether fractions are versions, because the column is named so, or 1.10 follows 1.9."""
     if _VERSION_NAME.search(name):
         return True

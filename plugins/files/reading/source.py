@@ -20,7 +20,7 @@ import contextlib
 import functools
 import itertools
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from decimal import Decimal
 from operator import itemgetter
 from pathlib import Path
@@ -31,6 +31,7 @@ import msgspec
 from collect_node._data import ordering, types
 from collect_node._data.values import infer_type
 from collect_node._plugin.bookmarks import LAST_RESULT_KEY
+from collect_node._plugin.data import ColumnUse
 from collect_node._plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node._plugin.evolution import MAX_FIELDS
 from collect_node._plugin.faults import UNFINISHED_LINE
@@ -499,6 +500,7 @@ class FileSource(Source[FileOptionsT]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
+        self._loop = asyncio.get_running_loop()
         location = await open_location(context, may_be_log=bool(self.log_modes))
         self._location = self._exit_stack.enter_context(contextlib.closing(location))
         if is_manifest_path(self.options.path) and self.reads_manifests:
@@ -712,6 +714,12 @@ class FileSource(Source[FileOptionsT]):
     def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
         if request.needs_schema and self._samples_types():
             self.schema = self._infer_schema(segments)
+
+    def _ask_for_uses(self, request: CollectRequest | None, names: Collection[str]) -> Mapping[str, ColumnUse]:
+        """Call it from a thread."""
+        if not (request and request.describe_uses and names):
+            return {}
+        return asyncio.run_coroutine_threadsafe(request.describe_uses(names), self._loop).result()
 
     def _infer_schema(self, segments: Sequence[Segment]) -> Schema:
         return self._sample_columns(segments)[0]

@@ -124,17 +124,26 @@ def test_versions_stay_text_and_other_fractions_are_numbers(name, values, expect
     assert read_copy(f"typeof({name})")[0] == (expected,)
 
 
-def test_a_copy_with_versions_as_numbers_goes_on_until_one_would_change():
-    arguments = ("sales.csv", "out.duckdb", "--key", "id")
-    for rows in ("1,1", "1,1\n2,1.9"):
-        Path("sales.csv").write_text(f"id,version\n{rows}\n")
+@pytest.mark.parametrize("file", ["sales.csv", "sales.xml"])
+def test_a_copy_with_versions_as_numbers_goes_on_until_one_would_change(file):
+    def write_versions(*versions):
+        rows = list(enumerate(("1", "1", *versions)))
+        if file.endswith("csv"):
+            Path(file).write_text("id,version\n" + "".join(f"{key},{version}\n" for key, version in rows))
+        else:
+            elements = (f"<sale><id>{key}</id><version>{version}</version></sale>" for key, version in rows)
+            Path(file).write_text(f"<sales>{''.join(elements)}</sales>")
+
+    arguments = (file, "out.duckdb", "--key", "id")
+    for versions in ((), ("1.9",)):
+        write_versions(*versions)
         read_result(*arguments)
 
-    Path("sales.csv").write_text("id,version\n1,1\n2,1.9\n3,1.10\n")
+    write_versions("1.9", "1.10")
     assert "1.10 would be 1.1" in read_result(*arguments, code=1).error.message
-    assert read_copy("version") == [(1,), (1.9,)]
+    assert read_copy("version") == [(1,), (1,), (1.9,)]
     read_result(*arguments, "--full-refresh", "--yes")
-    assert read_copy("version") == [("1",), ("1.9",), ("1.10",)]
+    assert read_copy("version") == [("1",), ("1",), ("1.9",), ("1.10",)]
 
 
 def test_coordinates_beside_decimal_commas_are_no_thousands():
