@@ -54,7 +54,7 @@ Invariant (I13): once all live nodes can reach each other again, they come to ag
 declared each other dead meet again because dead members and seeds are retried for 24 hours.
 
 Regions. All nodes of all regions form one pool. Two pools joined by gateways would save probes across the wide
-area, but a faulty gateway could misreport a whole region, and at the measured sizes (docs/internals/membership.md) one
+area, but a faulty gateway could misreport a whole region, and at the sizes in docs/internals/benchmarks.md one
 pool costs little. The `lan` profile works for round trips up to about 0.3 s; `tests/sim/test_regions.py` runs
 it with 240 ms and lost messages, without a false death. For slower links use the `wan` profile on all nodes.
 

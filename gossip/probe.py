@@ -14,7 +14,8 @@ MAX_PING_RETRIES = 4
 """How many more pings a probe sends after its first one has timed out.
 
 A single ping may be lost, and every false suspicion is gossip for the whole mesh. With one ping, a thousand members
-that lose a quarter of their messages raise more suspicions than gossip can carry (docs/internals/membership.md).
+that lose a quarter of their messages raise more suspicions than gossip can carry. To simulate such a mesh, run
+`python -m tests.sim.membership --n 1000 --loss 25`.
 """
 MAX_RELAYS = 1024
 """How many probes this node runs at once on behalf of others. The number is from memberlist's handler queue."""

@@ -6,6 +6,10 @@ members of all regions are ranked instead.
 Invariant: removing a member moves only its own slots, each to the next node of the same ranking. Adding a
 member only gives slots to that member. A change in one region moves no replica in another.
 
+A change of members is cheap in a mesh of any size, because the new placement inherits the rankings of the previous one
+(`Placement.inherit_rankings`). All members are ranked only for the slots that have lost a holder. A node that starts
+has no previous placement, and ranks all members for all slots once.
+
 `choose_node` picks the node for the next piece of work: consistent hashing with bounded loads (Mirrokni, Thorup,
 Zadimoghaddam 2016).
 """

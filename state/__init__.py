@@ -39,9 +39,15 @@ author whose updates arrive in order. One check is lost: whether such an update 
 So a compacted replica may accept an update of a faulty author that another replica refuses. The other replica
 gets that author's facts with the next snapshot; facts of other authors are never affected.
 
-An earlier design copied segments forward one by one. It needed all replicas to agree when a copy was complete,
-and a second numbering. Compaction needs no agreement, and the same digests still compare replicas. `python -m
-tests.tools.soak` measures memory, log and archive over the number of tasks (docs/internals/soak.md).
+Compaction does not copy live facts forward into new segments, because all replicas would have to agree when such a
+copy is complete, and the copies would need a second numbering. A snapshot needs no agreement, and the same digests
+still compare replicas. `python -m tests.tools.soak` measures memory, log and archive over the number of tasks.
+
+The history of a task. Compaction also *packs* each ended run but the newest: its facts stay in memory only in their
+stored form (`entries.RunHistory`). What a new run needs from the earlier ones, such as the cursor, is cached
+(`merge.fold_runs`). So the cost of a run does not grow with the number of kept runs. All runs are read again only after
+a restart, a takeover, a pruning or a late fact. Two things do grow with the age of a task: runs that have stored or
+replayed dead letters stay decoded, and commands, such as each `collect run`, are never pruned.
 
 The folder imports `gossip`, `sharding`, pycrdt, pyroaring, msgspec, xxhash and the standard library.
 """

@@ -66,6 +66,8 @@ Hashes in place of lists
   as lost, so the rules above are unchanged. A query needs only the hash of the newest electorate to be answered.
 - If an answer has an unknown hash, or shows that its sender may lack news, the query is repeated with lists. The
   answer to that has lists too, unless they add nothing. `QueryPacer` limits such queries, and all repeated ones.
+- The promises are not hashed. Each confirmation carries all locks of the last hour, and the leases of all slots with
+  tasks that pause. So the traffic of a change grows with the members times these leases.
 
 Adding a node while another is absent
 - A change cannot be confirmed while a member is dead, suspected or stopped. New members would count toward the

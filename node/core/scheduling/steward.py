@@ -81,7 +81,10 @@ A node that queued a million at once would answer nothing for seconds, and lose 
 LIVE_TASK_COST = 20
 """The number of tasks as which each submission and each new `LiveTask` counts towards `MAX_ADOPTED_PER_TICK`."""
 MAX_WOKEN_PER_TICK = 25
-"""Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule."""
+"""Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule.
+
+Whether a scheduled time was missed is judged by when the task began to wait for its turn, not by when it gets it.
+"""
 RUNS_PER_WOKEN_TASK = 10
 """When a task's stored runs are first read, this many of them count as one task towards `MAX_WOKEN_PER_TICK`."""
 MAX_ABANDONED_PER_TICK = 25

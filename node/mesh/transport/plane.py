@@ -135,8 +135,7 @@ class _Link:
 class ZmqPlane:
     """Implements `node.mesh.transport.base.Transport`.
 
-    Created and used on one thread. Measured between two processes on two cores, with CURVE: 120,000 messages/s of 1
-    kB, 6,700/s of 50 kB, 880/s (440 MB/s) of 500 kB. To repeat: `python -m tests.node.mesh.transport.throughput`.
+    Created and used on one thread. `python -m tests.node.mesh.transport.throughput` measures its throughput.
     """
 
     def __init__(
