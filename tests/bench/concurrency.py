@@ -3,6 +3,7 @@ second.
 
 All limits run in simulated time. Then the adaptive limit runs on a real node, at several targets side by side.
 Both are compared with the best fixed limit of each phase in simulated time, where no CPU holds it back.
+The goal in each phase is at least 90 % of that limit's throughput, with at most twice its 99th percentile of latency.
 The node needs half a core. With less, run one target at a time: `make bench ONLY=concurrency ARGS=speed`.
 """
 

@@ -5,6 +5,9 @@ default settings, so each message carries its schema. Only the last round counts
 
 Messages go from Kafka to Parquet. The whole command counts, against a loop that only receives and decodes them.
 The CPU time of PostgreSQL and of the broker is never counted.
+
+It fails if a change costs more than `MAX_CHANGE_RATIO` times Debezium's CPU time, or a message more than
+`MAX_MESSAGE_RATIO` times that of the loop. `ARGS="--part changes"` measures only one direction.
 """
 
 import argparse

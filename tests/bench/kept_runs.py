@@ -2,6 +2,9 @@
 
 It drives the core of one node. A real run also costs a worker, the disk and the network, none of which depends on the
 history, so the ratios of a real node are closer to 1.
+
+`make bench ONLY=kept-runs` runs it with a simulated clock, disk and worker, and limits.toml has its limits. A run
+includes its alert check, its row in a list of tasks, and the compaction of its slot.
 """
 
 import gc

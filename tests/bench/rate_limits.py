@@ -1,4 +1,8 @@
-"""`make bench ONLY=rate-limits`: what a target sees of three nodes that share 50 requests a second. Needs root."""
+"""`make bench ONLY=rate-limits`: what a target sees of three nodes that share 50 requests a second. Needs root.
+
+Each node in turn is cut off and reconnected, and then killed and started again. The target should never get much more
+than the limit in any second. Some requests go unused when the node that enforces the limit dies or comes back.
+"""
 
 import asyncio
 import bisect

@@ -1,6 +1,12 @@
 """`make bench ONLY=scheduling`: what past runs gain for placement and start times. Real cores in simulated time.
 
 For the plain rule, the part that learns is switched off.
+
+Placement: the mean duration of a run on three nodes, of which none, one or two are four times slower. Choosing a node
+by its speed is compared with choosing it by hash.
+
+Start times: forty tasks have one schedule and one deadline. A wide `spread` lowers the most runs at once, but makes
+runs late unless their predicted duration is taken into account.
 """
 
 import contextlib

@@ -2,6 +2,9 @@
 
 The list is sorted, and has 200 hosts on loopback. Pages are those of `tests.bench.crawl`. CPU time covers all processes
 of a command from its start, but not the server. Scrapy cannot write Parquet, so it writes JSON Lines, which costs less.
+
+It fails if the CPU time of a page or of an API call, against Scrapy's, is above `MAX_PAGE_RATIO` or `MAX_CALL_RATIO`.
+It also fails if a list with ten times the lines needs more than `MAX_MEMORY_RATIO` times the memory.
 """
 
 import asyncio

@@ -3,7 +3,9 @@
 Each target is one GET of ten rows, which go into one table of PostgreSQL. The nodes are real processes. Fails if three
 nodes are not 2.5 times as fast as one, if a target of the long list costs over 1.5 times as much CPU time as one of the
 short list, or if a run leaves over 200 kB of replicated state. With `targets.version`, it also measures the runs in
-which no target has changed, or only a few.
+which no target has changed, or only a few. `VERSION_LIMITS` bounds their CPU time and their statements in PostgreSQL.
+
+The comparison of three nodes with one needs two free cores.
 """
 
 import argparse

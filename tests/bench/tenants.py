@@ -1,4 +1,8 @@
-"""`make bench ONLY=tenants`: what a token and a scrape cost, and how tenants share real nodes."""
+"""`make bench ONLY=tenants`: what a token and a scrape cost, and how tenants share real nodes.
+
+On three nodes, it times the task of one tenant while another tenant has a flood of small tasks with the highest
+priority waiting. It then measures how two tenants with weights of 3 : 1 share the work. Both need a quiet host.
+"""
 
 import asyncio
 import statistics

@@ -2,6 +2,9 @@
 
 Each task of a batch copies its own CSV file. A task with `limits.shards = 1` cannot take the shortcut, and gets the
 cheapest of the ordinary plans. Batches with and without that limit alternate on one node.
+
+Each file has ten rows, and goes into a table of its own. The figures are the medians of three rounds. The CPU time is
+that of all processes of the node, and PostgreSQL counts the statements.
 """
 
 import asyncio

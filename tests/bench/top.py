@@ -2,6 +2,9 @@
 
 The program of this tree and that of version 3.4.0 watch the same nodes in turn, each in a pseudo-terminal. The nodes
 are paused, so their backlog stays the same. The benchmark fails if a ratio is above its limit.
+
+The mesh has 200 named tasks, and a large or a small backlog. Each figure is the median of three rounds. The cost for
+the nodes is what they use above their idle CPU time, so it varies widely between rounds.
 """
 
 import argparse

@@ -1,7 +1,9 @@
 """`make sim-limits`: what an idle node costs once all slots have been used. Fails if a figure misses its limit.
 
+Single submits are spread over all slots, and a slot stays used for ever. So no frequent work may visit every slot.
+
 One core is real; its peers agree with it at once. A *founder* was alone when the slots were used, so it still stores
-all of them. Messages and bytes are those of the replicator.
+all of them. Messages and bytes are those of the replicator, without the data of the slots that move.
 """
 
 import itertools

@@ -5,6 +5,12 @@ Times are CPU time, without sockets, encryption and disks.
 A mesh of real cores would be too expensive, so only one core is real. It has tasks with earlier runs. Its peers store
 what it sends, agree with it at once, and send it the same routine messages that it sends them. Two parts are also run
 with all nodes real: gossip, and the change of voters.
+
+It fails if an idle node sends more than `MAX_IDLE_MESSAGES` a second, or if a change among up to `MAX_JUDGED_NODES`
+nodes makes it send more than `MAX_CHANGE_KB`. `make sim-limits LIMITS='--nodes 300 --tasks 0'` selects sizes.
+
+The figures leave out TCP keepalive probes, the queries of all nodes for lists, alerts, sites and quotas, and the locks
+that a confirmation of new voters carries.
 """
 
 import argparse

@@ -2,6 +2,13 @@
 
 Without options, `python -m tests.sim.membership` writes the table of docs/internals/benchmarks.md, which explains its
 columns. It runs on one core; `--n 1000` takes some minutes for each seed.
+
+Each seed has five changes and five crashes in a mesh of up to 100 nodes, and two of each in a larger one. In a larger
+mesh, the freezes also last only half as long, and the partition cuts off 20 nodes instead of half of them. Messages are
+counted once every node has exchanged its full state.
+
+Under heavy loss, a large mesh may not count as healed within `HEAL_LIMIT`. Nearly all wrong entries are then corrected
+quickly, but at any moment some node is briefly listed as dead.
 """
 
 import argparse

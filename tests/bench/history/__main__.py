@@ -1,5 +1,13 @@
 """Measures what a history of ended tasks costs, in about twenty minutes. Fails if a figure misses its limit.
 
+Each task makes one GET with a token and a rate key, transforms the record, and appends it to PostgreSQL. The parts:
+
+node       the CPU time to start, to idle and to list tasks with 300,000 ended single submits, against a node that has
+           only the listed tasks. The history is generated from real tasks, and 2 % of it has failed
+return     the archived tasks that one of three nodes with that history receives after it has missed 300
+join       the memory of the nodes while another one joins and 500,000 tasks wait. These tasks discard their records
+footprint  the bytes that an ended task leaves on a node and in the sink
+
 The part `footprint`, run alone, writes its table into docs/internals/benchmarks.md.
 For a quick look: `make bench ONLY=history ARGS='node --scale 0.1'`.
 """

@@ -1,4 +1,9 @@
-"""Measures nodes with a generated history: lists and starts against a new node, and what a returning node receives."""
+"""Measures nodes with a generated history: lists and starts against a new node, and what a returning node receives.
+
+The node with the history starts more slowly, because it loads a snapshot of each of the 4,096 slots, whereas the new
+node has used few. It then looks for alerts among the tasks that have failed recently. Its very first start also indexes
+the generated history, and is reported separately.
+"""
 
 import asyncio
 import math

@@ -1,5 +1,13 @@
 """Runs a million real tasks on three real nodes with a short retention, and fails unless each row is stored once.
 
+    python -m tests.bench.history.soak FOLDER
+
+The tasks come in batches of 4,900, three at a time, and 2 % are submitted singly. 2 % of the URLs answer 404, and 0.5 %
+answer 503 once. The table has no key, so a `SELECT` would find a row that was stored twice.
+
+Memory and the archive should level off. The receipts in the sink, the audit log and the output of the nodes keep
+growing despite the retention.
+
 FOLDER gets samples.jsonl and history.svg, which are current during the run, and at the end the output of the nodes.
 Create the file FOLDER/stop to end the run early: the submitted tasks still finish, and their rows are checked.
 """

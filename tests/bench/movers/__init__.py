@@ -6,6 +6,6 @@ lineitem  generates the data, loads it into the servers, and compares a copy wit
 loading   compares the CPU time of a sink with that of its library's own bulk call
 meters    runs one job with one tool, and measures CPU time, WAL and memory
 peer      the jobs as DuckDB, dlt and Sling do them; runs in the environment of requirements.txt
-report    the limits, the tables and the chart
+report    the limits, and the lines that are printed
 transforming  the cost of SQL expressions, and the time for a DataFrame
 """

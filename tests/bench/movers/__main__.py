@@ -1,7 +1,28 @@
 """`make bench ONLY=movers`: copies a table with a node, DuckDB, dlt and Sling, and checks each copy.
 
-Without options it runs all parts. It fails if a copy is wrong, or a figure is above its limit. It needs Linux,
-PostgreSQL and MariaDB.
+Without options it runs all parts. `ARGS="--part loading"` runs one, and `ARGS="--jobs pg-pg --tools ours,duckdb"` runs
+some jobs. It needs Linux, PostgreSQL and MariaDB, and `make` installs the other tools into `.venv-movers`.
+
+Each job copies the TPC-H table `lineitem`, which has 16 columns of integers, decimals, dates and text. A "masked" job
+also renames one column, and replaces another by its HMAC-SHA256. DuckDB compares a checksum of all values, and the type
+of each column, with the source.
+
+The figures are the CPU time of each tool, summed over its processes and threads, without that of the database servers.
+They are not elapsed time: DuckDB spreads a job over all cores, and a node does so only if the job has several shards.
+
+- The start does not count, except for Sling. The node, DuckDB and dlt first copy 100 rows to warm up.
+- The tasks have the default settings, so the node's time includes the checkpoints from which it could resume.
+- dlt uses its fastest backend for each job, pyarrow or ConnectorX, and does not compress its load files.
+- Sling runs only four jobs. For Parquet it would download DuckDB, and the benchmark has no network access.
+
+It fails if a copy is wrong, or if one of these figures is above its limit in `report`, `loading` or `transforming`:
+
+speed       CPU time against DuckDB on average, and against dlt and Sling in each job; the WAL of a `replace` against
+            that of `COPY` into a table without a key; the peak memory of a worker
+memory      the peak memory of a worker, and its growth with ten times the rows. A worker holds only a few batches at a
+            time, so the size of the table should hardly matter
+loading     CPU time of a sink against the bulk call of its library
+transforms  CPU time with a filter and four expressions against the plain copy
 """
 
 import argparse

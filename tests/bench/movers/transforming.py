@@ -1,4 +1,8 @@
-"""Measures what SQL expressions add to a copy, and loads a DataFrame into PostgreSQL beside dlt."""
+"""Measures what SQL expressions add to a copy, and loads a DataFrame into PostgreSQL beside dlt.
+
+The filter keeps 99 % of the rows. The DataFrame has the default types of pandas, so its decimals and dates are Python
+objects. Our time for it includes the start of the processes of `collect_node.copy`, whereas dlt is warmed up.
+"""
 
 import asyncio
 import os

@@ -5,6 +5,13 @@ row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "e
 
 CPU times are compared within one run, mostly with a plain loop of aiohttp and asyncpg. Latencies and rates need a quiet
 host. A run at the full scale updates each table of docs/internals/benchmarks.md whose rows it has measured.
+
+A "plain" task is the real task in a batch, and `workloads` changes it in one way at a time. The limit of a figure is
+the `at_most` or `at_least` in the function that reports it. `ARGS="real wait --scale 0.1"` measures only some rows,
+with fewer tasks. With `AGAINST=REVISION`, nodes of that revision take turns with ours, and their CPU time is compared.
+
+The CPU time follows the calls of Python functions, which hardly depend on the host. CI holds those of a worker to
+limits.toml; see `calls`.
 """
 
 import argparse

@@ -2,6 +2,10 @@
 
 "compute" has a transform with expressions, "python" has a function as its source, and "parquet" writes into a folder.
 The other kinds differ in what the API answers; see `api`.
+
+Three kinds cost much more than the plain task. A "retry" is two attempts, and its steward keeps a full record of the
+task. A "python" task gets a pipeline of its own. A response of "rows" looks like a full page, so the task sends further
+requests to make sure that no page follows; `next = ""` would save them.
 """
 
 import asyncio

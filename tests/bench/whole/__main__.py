@@ -3,7 +3,17 @@
 The two take turns, and the fastest round of each counts. Every value of every copy is compared with its source.
 Without `--jobs` it runs all jobs, and writes their figures into docs/internals/benchmarks.md.
 With `AGAINST=REVISION`, the command of that Git revision takes turns with them too.
-It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL, MariaDB and pgloader.
+It fails if a copy is wrong, or a figure is above its limit in `report`. It needs Linux, PostgreSQL, MariaDB and
+pgloader. If other programs use the CPU before or after the run, the page says so.
+
+`ARGS="--rounds 1 --jobs tiny,tables"` runs only some jobs. `--jobs` also takes these groups:
+
+main    plain copies of files against DuckDB, and of tables against `pg_dump | psql`
+sizes   databases with tables of ordinary size, which are too large to be copied in a group
+routes  60 small tables, each route also with a round trip of 20 ms: an incremental copy against dlt, a copy and a
+        verified migration into prepared tables against `pg_dump --data-only`, and a copy to Parquet
+
+tests/node/commands/copy/test_statements.py bounds the SQL statements of these routes.
 """
 
 import argparse

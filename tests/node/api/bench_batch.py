@@ -2,8 +2,7 @@
 
     python -m tests.node.api.bench_batch
 
-Prints lines per second of processor time, client and server together. Measured on a 2-core machine that had
-other work (Python 3.11, lines of 200 bytes): 34,000 in requests of 50 lines, 50,000 of 500, 57,000 of 10,000.
+Prints lines per second of processor time, client and server together, for requests of several sizes.
 """
 
 import asyncio
