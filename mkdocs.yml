@@ -235,11 +235,4 @@ nav:
       - Glossary of the code: internals/code-glossary.md
       - Contributing: repository/CONTRIBUTING.md
       - Releasing: internals/releasing.md
-      - Measurements:
-          - Performance: internals/performance.md
-          - Scheduling and limits: internals/scheduling-figures.md
-          - Scalability: internals/scalability.md
-          - Failover: internals/failover.md
-          - Membership: internals/membership.md
-          - Regions: internals/regions.md
-          - Soak test: internals/soak.md
+      - Benchmarks: internals/benchmarks.md

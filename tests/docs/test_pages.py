@@ -51,12 +51,8 @@ FIELDS = {"types": {"price": "number", "sold": "date"}, "mask": {"email": "hash"
 """Some examples of single keys need these beside them."""
 
 MAX_PROSE_WORDS = 2000
-FIGURE_PAGES = [
-    DOCS / "internals" / f"{name}.md"
-    for name in ("performance", "scalability", "scheduling-figures", "failover", "membership", "regions", "soak")
-]
-"""The pages of measurements. They may be longer, and may name the version that was measured."""
-PROSE_PAGES = [page for page in PAGES if page not in FIGURE_PAGES]
+MEASURED_PART = re.compile(r"<!-- measured: [\w-]+ -->\n.*?<!-- end -->", re.DOTALL)
+"""A table that a benchmark has written; see tests/bench/results_page.py."""
 
 GUIDE_TESTS = """
 from collect_node.plugin import CollectRequest
@@ -263,8 +259,8 @@ def _iter_option_examples(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str
 
 
 def count_prose_words(text: str) -> int:
-    """Leaves out generated parts, blocks of code, and marks such as the bars of tables."""
-    prose = BLOCK.sub("", PART.sub("", text))
+    """Leaves out generated and measured parts, blocks of code, and marks such as the bars of tables."""
+    prose = BLOCK.sub("", MEASURED_PART.sub("", PART.sub("", text)))
     return sum(bool(re.search(r"\w", word)) for word in prose.replace("|", " ").split())
 
 
@@ -272,8 +268,12 @@ def test_only_prose_counts_as_words() -> None:
     text = "# One\n\n| two | three |\n|---|---|\n\n    a command\n\n```sh\nanother\n```\n"
     assert count_prose_words(f"{text}<!-- generated: task -->\nkeys\n<!-- end -->\n- four\n") == 4
 
+    measured = "<!-- measured: whole -->\n| job | 2 s |\n<!-- end -->\n"
+    empty = "<!-- measured: failover -->\n<!-- end -->\n"
+    assert count_prose_words(f"{text}{measured}four\n{empty}five\n") == 5
 
-@pytest.mark.parametrize("page", PROSE_PAGES, ids=lambda page: str(page.relative_to(DOCS)))
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(DOCS)))
 def test_a_page_is_short(page: Path) -> None:
     words = count_prose_words(page.read_text(encoding="utf-8"))
     assert words <= MAX_PROSE_WORDS, "split the page by topic; do not compress its sentences"
@@ -290,7 +290,7 @@ def test_only_the_upgrade_page_names_past_versions() -> None:
 
     named = [
         (str(page.relative_to(DOCS)), version)
-        for page in PROSE_PAGES
+        for page in PAGES
         if page != DOCS / "operate" / "upgrade.md"
         for version in re.findall(r"\d+(?:\.\d+)+", page.read_text(encoding="utf-8"))
         if version in past
