@@ -918,7 +918,7 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
 
 
 LOST_REGION_REMEDY = (
-    "if it is gone for good, first make sure that its nodes are stopped, then forget them one at a time, as "
+    "if it is gone for good, first make sure that its nodes are stopped, then remove them one at a time, as "
     "`collect cluster drain --help` explains"
 )
 """The advice in a message about an unreachable region. It has no command to paste, as the region may still work."""
