@@ -24,7 +24,7 @@ BENCHMARKS = {
     "changes": "speed, latency and memory of a mirror of PostgreSQL, against its own subscription",
     "concurrency": "adaptive against fixed concurrency, at a target whose capacity changes",
     "crawl": "pages a second of a crawl, against Scrapy",
-    "failover": "failover times of real nodes, measured over 50 kills",
+    "failover": "failover times of real nodes, which are killed and shut down in turn",
     "growth": "what a night with 1,000 changes costs in a small and a large table, also with on_delete",
     "history": "lists, starts and returns with 300,000 ended tasks, a join, and what an ended task leaves behind",
     "kafka": "CPU time into Kafka against Debezium, and out of Kafka against a bare loop; needs Java",

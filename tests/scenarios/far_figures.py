@@ -5,8 +5,6 @@ its client sees it, from the node's own region. The lag of the copy is the time 
 other regions have the task: one of them has the copy, and looks into it; the other asks the home region. So does the
 time from a heal until what was submitted inside the cut region is in the lists outside, and the other way round.
 
-It times 20 submits of each kind and 5 heals by default. With so few samples, the 99th percentile is the maximum.
-
 Without options, it writes the table of docs/internals/benchmarks.md.
 """
 
