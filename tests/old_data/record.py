@@ -130,7 +130,7 @@ def record_incremental_tasks(main: Node, warehouse: str) -> None:
 
 
 def record_troubled_tasks(main: Node) -> None:
-    """Leave a failed run, a run that has added a column, and a run that warns of a source that went back."""
+    """Leave a failed run, a run that has added a column, and a run whose source has lost its newest rows."""
     database = MAIN_FILES / "troubles.db"
     source = {"plugin": "sql", "url": "sqlite:troubles.db"}
     tables = ("failed", "widened", "rewound")

@@ -126,7 +126,7 @@ async def check_batch(client, files, release):
         assert (await client.wait_for_batch("items", timeout=HANG_TIMEOUT)).tasks == {"succeeded": len(numbers)}
 
 
-async def check_troubled_tasks(client):
+async def check_troubled_tasks(client, release):
     """Version 3.0.0 has stored an error only as a text, and 3.1.0 a warning and a schema change."""
     assert (await client.get_task("failed")).state == "failed"
     assert (await client.explain_task("failed")).failed_sides == ["sink"]
@@ -136,7 +136,8 @@ async def check_troubled_tasks(client):
     assert [(notice.kind, notice.column) for notice in notices] == [("added-column", "color")]
 
     rewound = (await client.get_task("rewound")).run
-    assert [rewound.notices[text].kind for text in rewound.warnings] == ["rewind"]
+    warns_of_deleted_rows = release.startswith("3.")  # later releases continue from the highest value that is left
+    assert [rewound.notices[text].kind for text in rewound.warnings] == (["rewind"] if warns_of_deleted_rows else [])
 
 
 async def check_paused_tenant(client):
@@ -167,7 +168,7 @@ async def test_a_node_continues_its_data_folder(folder, release):
         await client.control_node(node.id, "resume")
         await check_batch(client, files, release)
         await check_incremental_tasks(client, files)
-        await check_troubled_tasks(client)
+        await check_troubled_tasks(client, release)
         await check_paused_tenant(client)
 
 
@@ -196,7 +197,7 @@ async def test_a_new_node_continues_from_the_backup(folder, release):
         await client.control_tasks("resume", state=["paused"], tenant="default", yes=True)
         await check_batch(client, files, release)
         await check_incremental_tasks(client, files)
-        await check_troubled_tasks(client)
+        await check_troubled_tasks(client, release)
 
 
 async def test_a_site_delivers_its_buffer(folder):
