@@ -23,6 +23,12 @@ class NewFeature(NamedTuple):
     pointer: str
     settings: dict[str, Any]
 
+    def build_earlier_task(self) -> dict[str, Any]:
+        """Return a task without the feature, to which an edit can add it. No edit can add targets to a task."""
+        if "targets" in self.settings:
+            return LIST | {"targets": ITEMS, "schedule": "manual"}
+        return PLAIN_TASK
+
 
 NEW_FEATURES = [
     NewFeature("/source/s3/addressing_style", {"source": PATH_STYLE}),
