@@ -1,6 +1,5 @@
 """Writes the tables of docs/internals/benchmarks.md, each with the command that has measured it and the hardware."""
 
-import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -21,7 +20,7 @@ def publish_table(name: str, table: str, *, command: str, was_quiet: bool = True
     if not was_quiet:
         source += " Other programs were busy, so rates and times are not comparable."
 
-    part = re.compile(rf"(?<=<!-- measured: {name} -->\n).*?(?=<!-- end -->)", re.DOTALL)
-    text, count = part.subn(lambda _: f"{table}\n\n{source}\n", PAGE.read_text(encoding="utf-8"))
-    assert count == 1, f"{PAGE} must have one part {name}"
-    PAGE.write_text(text, encoding="utf-8")
+    before, start, rest = PAGE.read_text(encoding="utf-8").partition(f"<!-- measured: {name} -->\n")
+    _, end, after = rest.partition("<!-- end -->")
+    assert end, f"{PAGE} has no part {name}"
+    PAGE.write_text(f"{before}{start}{table}\n\n{source}\n{end}{after}", encoding="utf-8")
