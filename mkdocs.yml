@@ -180,6 +180,7 @@ nav:
       - All file formats: plugins/files.md
       - Azure, GCS and SFTP: plugins/places.md
       - CSV: plugins/csv.md
+      - Titles and totals in CSV: plugins/csv-layout.md
       - Parquet: plugins/parquet.md
       - Delta Lake: plugins/delta.md
       - JSON Lines: plugins/jsonl.md
