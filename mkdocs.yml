@@ -148,6 +148,7 @@ nav:
           - Troubleshooting: operate/troubleshooting.md
       - Protecting data:
           - Backup and restore: operate/backup.md
+          - Replacing a node whose disk is lost: operate/lost-disk.md
           - Retention and erasure: operate/retention.md
   - Security:
       - Security: SECURITY.md
