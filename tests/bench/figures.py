@@ -30,5 +30,5 @@ class Figure(NamedTuple):
             limit = f"at least {self.at_least:,g}"
         if not self.is_good:
             limit += ", **missed**"
-        digits = 0 if self.value >= 20 else 2
+        digits = 0 if self.value >= 20 or isinstance(self.value, int) else 2
         return f"| {self.name} | {self.value:,.{digits}f} {self.unit} | {limit} | {self.remark} |"
