@@ -23,7 +23,7 @@ def doubt_versions(
     if request is None or request.replaces_rows:
         return None
 
-    examples = {name: found for name in texts if (found := _find_endangered_version(name, texts[name]))}
+    examples = {name: example for name in texts if (example := _find_endangered_version(name, texts[name]))}
     for name, use in ask_for_uses(request, examples).items():
         if use.stored and use.stored != types.TEXT and use.keeps_earlier_rows:
             version = examples[name]
