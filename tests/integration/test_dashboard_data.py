@@ -124,9 +124,9 @@ async def test_a_batch_names_the_nodes_that_have_just_run_its_tasks(tmp_path: Pa
         await client.submit_bulk(encode_lines(*[SPEC] * 20), batch="many")
         assert (await finish(client, "many")).hosts == []
 
-        for app in apps:
-            app.core.executor.set_paused(paused=True)
-        await client.submit_bulk(encode_lines(SPEC), batch="many")
+        # This task keeps the batch open. A paused node could still be handed a job, and would then count as a host.
+        unplaceable = SPEC | {"placement": {"labels": {"disk": "none"}}}
+        await client.submit_bulk(encode_lines(unplaceable), batch="many")
         status = await read_until(lambda: client.get_batch("many"), lambda seen: seen.complete and seen.rate)
         assert status.hosts == [app.config.node.name for app in apps if app.core.executor.written]
         assert status.rate is not None
