@@ -20,7 +20,7 @@ DUPLICATE_KEY = "a JSON object that repeats a key kept only one value of that ke
 """The reason with which a source or sink counts such a value as changed."""
 AMBIGUOUS_KEY = "an expression read a JSON object that repeats a key, and sees only one value of such a key"
 """The reason for the input of an expression, because SQL may take the first value or the last."""
-_STRING = re.compile(r'"(?:[^"\\]|\\.)*+"', re.DOTALL)
+_STRING = re.compile(r'"(?>[^"\\]|\\.)*+"', re.DOTALL)
 _SPACED_COLONS = {space: bytes([space]) + b":" for space in b" \t\r\n"}
 
 

@@ -12,7 +12,7 @@ from collect_node._data.nesting import MAX_TASK_DEPTH
 from collect_node.client.task_files import to_json_types
 from node.spec.check import MAX_BYTES
 
-_KEY_PART = rb"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
+_KEY_PART = rb"""(?:[\w-]++|"(?>[^"\\\n]|\\.)*+"|'[^'\n]*+')"""
 _DEEP_KEY = re.compile(rb"(?:^|[{,])[ \t\[]*+(?:%b[ \t]*+\.[ \t]*+){%d}" % (_KEY_PART, MAX_TASK_DEPTH), re.MULTILINE)
 """A key such as `a.b.c` with too many parts. The parser needs quadratic time and memory for it."""
 

@@ -34,7 +34,7 @@ _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
 )
 """By content type or by the end of the URL's path. JSON and XML are known by their first character."""
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
-_CSV_HEADER = re.compile(r'(?:(?<![^,;\t|\r\n])(?:"[^"]*+")++|[^\r\n])++')
+_CSV_HEADER = re.compile(r'(?>(?<![^,;\t|\r\n])(?>"[^"]*+")++|[^\r\n])++')
 """The first row. A name in quotes may have line breaks."""
 _HALF_CHARACTER = re.compile(rb"(?<!\\)\\u[dD][89abAB][0-9a-fA-F]{2}(?=[^\\])")
 """The first half of a surrogate pair without the second, as an API leaves it when it cuts an emoji off."""

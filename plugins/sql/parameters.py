@@ -38,7 +38,7 @@ def _quote_mysql_text(text: str) -> str:
 
 _STANDARD_QUOTES = r"""'(?:[^']|'')*'?|"[^"]*"?"""
 _POSTGRESQL_LEXEME = (
-    rf"[eE]'(?:[^'\\]|''|\\.|'(?:\s|--[^\n\r]*+)++')*'?|{_STANDARD_QUOTES}|--[^\n\r]*|(?P<nests>/\*)"
+    rf"[eE]'(?:[^'\\]|''|\\.|'(?>\s|--[^\n\r]*+)++')*'?|{_STANDARD_QUOTES}|--[^\n\r]*|(?P<nests>/\*)"
     rf"|(?P<tag>\$(?:(?![0-9])[\w\x80-\U0010ffff]+)?\$).*?(?:(?P=tag)|\Z)|(?![0-9$]){NAME_CHARACTER}+"
 )
 _SYNTAXES = {

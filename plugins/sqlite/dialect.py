@@ -92,7 +92,7 @@ _SCRIPT_PRAGMAS = {*_PRAGMAS, *_WRITER_PRAGMAS, "analysis_limit", "optimize", "u
 _FORBIDDEN_FUNCTIONS = {"fts3_tokenizer", "load_extension"}
 """Functions that let a query run code of its own choice."""
 
-_HEAD = r"""(?:"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
+_HEAD = r"""(?>"[^"]*"|'[^']*'|`[^`]*`|\[[^\]]*\]|--.*|/\*(?s:.*?)\*/|[^("'`\[])*+(?=\()"""
 """The names and comments before the first bracket of a CREATE statement."""
 _CREATE_TABLE = re.compile(f"CREATE TABLE {_HEAD}")
 _CREATE_UNIQUE = re.compile(f"CREATE UNIQUE INDEX {_HEAD}")

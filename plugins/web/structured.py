@@ -50,7 +50,7 @@ def parse_jsonld(node: "LexborNode", lossy: set[bytes]) -> tuple[list[Record], l
         # Many sites leave line breaks in strings, or wrap the data in a comment.
         text = _CONTROL.sub(" ", _WRAPPER.sub("", script.text()))
         try:
-            content = re.sub(r"(?<=[}\]])(?:\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode()
+            content = re.sub(r"(?<=[}\]])(?>\s|;|//|/\*|\*/|-->|\]\]>)++$", "", text).encode()
             data = decode_json(content, lambda _: None)
         except (ValueError, RecursionError):
             if text.strip():

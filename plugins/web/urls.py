@@ -21,7 +21,7 @@ _TRACKING = re.compile(
 """Parameters that identify a visit or a session, and never select content. See also `parameters`."""
 _PATH_SESSION = re.compile(r";jsessionid=[^/;]*", re.IGNORECASE)
 _LOGOUT = re.compile(r"[/=_](?:log|sign)[-_]?(?:out|off)(?:\.\w+)?/?(?:[?;&]|$)", re.IGNORECASE)
-_match_plain_path = re.compile(r"/?[\w~-][\w.~-]*+(?:/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
+_match_plain_path = re.compile(r"/?[\w~-][\w.~-]*+(?>/[\w~-][\w.~-]*+)*+/?", re.ASCII).fullmatch
 """A path that has only one spelling. Most links are such paths, and parsing them would take most of a crawl's time."""
 _SITEMAP = re.compile(r"sitemap|\.(xml|txt|gz)(\?|$)", re.IGNORECASE)
 _LOGIN = re.compile(

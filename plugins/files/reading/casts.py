@@ -21,8 +21,8 @@ DOMAINS: dict[str, int] = {
 }
 """The types whose values may be written in several layouts, and the domain of their values."""
 _SHORT_NUMBERS = {
-    types.INT64: re.compile(r"(?:-?[0-9]+\n)*+"),
-    types.FLOAT64: re.compile(r"(?:-?[0-9]+(?:\.[0-9]+)?\n)*+"),
+    types.INT64: re.compile(r"(?>-?[0-9]+\n)*+"),
+    types.FLOAT64: re.compile(r"(?>-?[0-9]+(?:\.[0-9]+)?\n)*+"),
 }
 """The lines of a column that Python parses as `build_converter` does."""
 

@@ -182,7 +182,7 @@ def build_respelling(layout: str, null_texts: Collection[str]) -> Cast:
 
     if layout not in _NUMBERS:
         return Cast("text", functools.lru_cache(1 << 16)(respell), is_standard=False, is_respelling=True)
-    lines = re.compile(rf"(?:(?:{_NUMBERS[layout].pattern})\n)*+", re.ASCII)
+    lines = re.compile(rf"(?>(?:{_NUMBERS[layout].pattern})\n)*+", re.ASCII)
 
     def respell_all(texts: Sequence[str]) -> list[str]:
         joined = "\n".join([*texts, ""])

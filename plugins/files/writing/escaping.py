@@ -32,10 +32,10 @@ class FormulaEscaper:
         # search does not go on inside them. Numbers and telephone numbers are frequent, so they are left out here.
         ends = rf"{re.escape(delimiter)}\n"
         sign = f"[{re.escape(_SIGNS)}]"
-        quoted_rest = r'[^"]*+(?:""[^"]*+)*+"'
+        quoted_rest = r'[^"]*+(?>""[^"]*+)*+"'
         quoted = rf'"{BLANK}*+{sign}{quoted_rest}'
-        number = rf"[-+](?:(?![{ends}])[-\d. ()])*+[{ends}]"
-        plain = rf"(?:(?![{ends}]){BLANK})*+(?![{ends}]|{number}){sign}[^{ends}]*+"
+        number = rf"[-+](?>(?![{ends}])[-\d. ()])*+[{ends}]"
+        plain = rf"(?>(?![{ends}]){BLANK})*+(?![{ends}]|{number}){sign}[^{ends}]*+"
         first = rf'(?="|{sign}|{BLANK})'
         self._cells = re.compile(rf'[{ends}]{first}(?:({quoted}|{plain})|"{quoted_rest})')
 

@@ -70,5 +70,5 @@ def trim_after_quotes(text: str, delimiter: str, quoting: Quoting) -> str:
     if re.search(rf"(?m){quote}[{blanks}]+{field_end}", text) is None:
         return text
     # Match every quoted field, so that the quotes inside one are not taken for its end.
-    field = rf"(?:^|(?<={separator})) *(?:{quote}[^{quote}]*+{quote})++"
+    field = rf"(?:^|(?<={separator})) *(?>{quote}[^{quote}]*+{quote})++"
     return re.sub(rf"(?m)({field})[{blanks}]*{field_end}", r"\1", text)

@@ -20,7 +20,7 @@ _WESTERN_WEIGHT_OF_ONE_CHARACTER = 2.5
 _BYTES_PER_INVALID = 10
 """A text with more invalid bytes than one in so many is not damaged, but has another encoding."""
 _CONTEXT = rb'[^\0-\x1f"<>\x80-\xff]{0,40}+'
-_PASSAGE = re.compile(rb"%b(?:[\x80-\xff]%b)++" % (_CONTEXT, _CONTEXT))
+_PASSAGE = re.compile(rb"%b(?>[\x80-\xff]%b)++" % (_CONTEXT, _CONTEXT))
 """Bytes beyond ASCII with the words around them. It has no markup, because chardet would believe a label there."""
 _SAMPLE_PASSAGES = 200
 _SAMPLE_BYTES = 8192
