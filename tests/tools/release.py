@@ -285,9 +285,11 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
 
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
-        earlier = await submit_task(a, feature.build_earlier_task() | {"name": f"edited-{number}"})
-        if earlier.state != "scheduled":
-            await wait_for_end(a, earlier.id)
+        earlier = feature.build_earlier_task() | {"name": f"edited-{number}"}
+        if earlier.get("schedule") == "manual":  # its API does not exist, so it must not run
+            await submit_task(a, earlier)
+        else:
+            await run_task(a, earlier)
         ways = {f"new-{number}": "submit", f"edited-{number}": "task apply --yes"}
         for name, command in ways.items():
             (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **PLAIN_TASK, **feature.settings}))
