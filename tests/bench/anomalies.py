@@ -8,8 +8,9 @@ import datetime as dt
 from collections.abc import Iterator
 from importlib import import_module
 
-from tests.bench.results_page import format_markdown, publish_table
+from tests.bench.results_page import publish_table
 from tests.support.anomaly_scores import MIN_DETECTION_PERCENT, Series, score_detection
+from tests.tools.references.markdown import render_table
 
 DAY = dt.timedelta(1)
 MAX_DAYS = 3 * 365
@@ -48,7 +49,7 @@ def main() -> None:
         rows.append([title, f"{score.days:,}", *detected, f"{score.false_alarms:.2f}", f"{score.inside * 100:.0f} %"])
 
     factors = (f"x {factor}" for factor in MIN_DETECTION_PERCENT)
-    table = format_markdown(["series", "days", *factors, "false alarms a month", "in the predicted range"], rows)
+    table = render_table(["series", "days", *factors, "false alarms a month", "in the predicted range"], rows)
     print(table)
     publish_table("anomalies", table, command="make bench ONLY=anomalies")
 

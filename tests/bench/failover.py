@@ -25,9 +25,10 @@ from collect_node import AsyncClient
 from collect_node.schema.tasks import BulkSubmitResult, Shard
 from tests.bench import rates
 from tests.bench.load import build_task_line
-from tests.bench.results_page import format_markdown, publish_table
+from tests.bench.results_page import publish_table
 from tests.scenarios.load import write_flights
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_shards, submit_task, wait_until
+from tests.tools.references.markdown import render_table
 
 TASKS = 6
 RATE, SHARDS = 400, 4
@@ -162,7 +163,7 @@ def main() -> None:
             (profile, "shutdown, until running elsewhere", format_times([k.elsewhere for k in leaves]), ""),
             (profile, "shutdown, until the process ends", format_times([k.ended for k in leaves]), "at most 2 s"),
         ]
-    table = format_markdown(("profile", "measured", "result", "goal"), rows)
+    table = render_table(("profile", "measured", "result", "goal"), rows)
     print(table)
 
     if args.rate:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
+HEAD = "| measured | result | limit | remark |\n|---|---:|---|---|"
 
 
 class Figure(NamedTuple):

@@ -1,17 +1,10 @@
 """Writes the tables of docs/internals/benchmarks.md, each with the command that has measured it and the hardware."""
 
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from tests.bench import rates
 
 PAGE = Path(__file__).parents[2] / "docs" / "internals" / "benchmarks.md"
-
-
-def format_markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [f"| {' | '.join(cells)} |" for cells in (head, *rows)]
-    lines.insert(1, "|---" * len(head) + "|")
-    return "\n".join(lines)
 
 
 def publish_table(name: str, table: str, *, command: str, was_quiet: bool = True) -> None:

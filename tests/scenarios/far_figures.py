@@ -19,9 +19,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.failover import format_times
-from tests.bench.results_page import format_markdown, publish_table
+from tests.bench.results_page import publish_table
 from tests.scenarios.mesh import Node, submit_task, wait_until
 from tests.support.regions import RegionMesh, make_slow_spec, make_unnamed_spec, write_source
+from tests.tools.references.markdown import render_table
 
 IDLE = 20.0
 """seconds for which the traffic of an idle mesh is counted"""
@@ -138,7 +139,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="figures-") as folder:
-        table = format_markdown(("measured", "result"), asyncio.run(measure_regions(args, Path(folder))))
+        table = render_table(("measured", "result"), asyncio.run(measure_regions(args, Path(folder))))
     print(table)
     if not sys.argv[1:]:
         publish_table("regions", table, command="python -m tests.scenarios.far_figures")

@@ -14,7 +14,7 @@ from collect_node.client.connection import MIN_ROUNDS, TIMEOUT, compute_retry_de
 from gossip.config import SwimConfig
 from node.core.user_facts import split_submit
 from sharding.slots import DEFAULT_REGION
-from tests.bench.results_page import format_markdown, publish_table
+from tests.bench.results_page import publish_table
 from tests.sim import faults
 from tests.sim.disk import RecordId
 from tests.sim.model import make_spec
@@ -22,6 +22,7 @@ from tests.sim.node import SimNode
 from tests.sim.run import get_forkserver, tune_process
 from tests.sim.workload import FIRST_TENANT, SubmittedTask, Workload
 from tests.sim.world import World
+from tests.tools.references.markdown import render_table
 
 SECONDS = 600
 """Of one seed. Each begins with a new mesh, and has one of the long faults."""
@@ -158,7 +159,7 @@ def main(hours: int) -> int:
     rows = [(f"within {limit} s", f"{sum(time <= limit for time in times) / len(outcomes):.3%}") for limit in (1, 5)]
     rows.append((f"at all, the slowest after {max(times):.1f} s", f"{share:.3%}"))
     fault_count = sum(count + 1 for count, _ in played)
-    table = format_markdown(("answered", f"of {len(outcomes):,} submits, under {fault_count:,} faults"), rows)
+    table = render_table(("answered", f"of {len(outcomes):,} submits, under {fault_count:,} faults"), rows)
     print(table)
     if hours == 24:
         publish_table("availability", table, command="make sim-day")

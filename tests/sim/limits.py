@@ -41,12 +41,13 @@ from node.services.cluster.overview import HISTORY_STEP
 from sharding.slots import DEFAULT_REGION, SLOTS, digest_to_slot, hash_task_name
 from state.envelope import decode_envelope
 from state.replication.messages import Append, Send
-from tests.bench.results_page import format_markdown, publish_table
+from tests.bench.results_page import publish_table
 from tests.sim import membership_figures
 from tests.sim.network import Link
 from tests.sim.node import TICK, WALL
 from tests.sim.run import get_forkserver, tune_process
 from tests.sim.voters import VoterMesh
+from tests.tools.references.markdown import render_table
 
 NODES = (10, 100, 300, 1000)
 TASKS = 30_000
@@ -325,7 +326,7 @@ def _report_table(name: str, cases: Mapping[str, Callable[[], Column]]) -> list[
     for row in columns[0]:
         cells = (f"{column[row]:,.{int(column[row] < 10)}f}" if row in column else "not run" for column in columns)
         rows.append([row, *cells])
-    table = format_markdown(["one node", *cases], rows)
+    table = render_table(["one node", *cases], rows)
     print(f"\n{table}", flush=True)
     if not sys.argv[1:]:
         publish_table(name, table, command="make sim-limits")

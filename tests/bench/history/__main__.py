@@ -21,13 +21,12 @@ from pathlib import Path
 import uvloop
 
 from tests.bench import rates
-from tests.bench.figures import Figure
+from tests.bench.figures import HEAD, Figure
 from tests.bench.history import aged, footprint, join
 from tests.bench.results_page import publish_table
 from tests.bench.small_tasks.lab import Lab, Sink, run_api, run_database
 
 WAITING_TASKS = 500_000
-HEAD = "| measured | result | limit | remark |\n|---|---:|---|---|"
 
 
 async def report_join(lab: Lab, _: Sink) -> AsyncIterator[Figure]:

@@ -8,9 +8,9 @@ import asyncpg
 from sharding.slots import GROUP_LINES
 from tests.bench.figures import Figure
 from tests.bench.history import tasks, usage
-from tests.bench.results_page import format_markdown
 from tests.bench.small_tasks.lab import Lab, Sink
 from tests.scenarios.mesh import Node
+from tests.tools.references.markdown import render_table
 
 BULK_TASKS = 20_000
 OTHER_TASKS = 3000
@@ -58,7 +58,7 @@ def format_table(figures: Sequence[Figure]) -> str:
         kind, _, name = figure.name.partition(": ")
         rows.setdefault(f"{name}, {figure.unit}", {})[kind] = f"{figure.value:,.0f}"
     kinds = next(iter(rows.values()))
-    return format_markdown(["", *kinds], ([name, *cells.values()] for name, cells in rows.items()))
+    return render_table(["", *kinds], [[name, *cells.values()] for name, cells in rows.items()])
 
 
 async def _measure_sizes(node: Node, database: asyncpg.Pool) -> dict[str, int]:

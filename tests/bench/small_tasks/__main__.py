@@ -25,7 +25,7 @@ from pathlib import Path
 import uvloop
 
 from tests.bench import rates, ratios
-from tests.bench.figures import LIMITS, Figure
+from tests.bench.figures import HEAD, LIMITS, Figure
 from tests.bench.results_page import publish_table
 from tests.bench.small_tasks import calls, meters, paced, workloads
 from tests.bench.small_tasks.against import COMPARISONS, compare_costs
@@ -33,7 +33,6 @@ from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_databas
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
 from tests.bench.small_tasks.probe import Request
 
-HEAD = "| measured | result | limit | remark |\n|---|---:|---|---|"
 REAL_TASKS = 20_000
 FETCH_TASKS = 20_000
 SLOW_TASKS = 4000
