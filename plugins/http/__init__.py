@@ -38,6 +38,7 @@ Below them:
     run_memory  carries what an incremental run has learned to the next one
     known_rows  leaves out the rows at the cursor and below it that the sinks have
     known_parents finds the parents that no earlier run has read
+    rewinds     doubts an API that was restored, and has new rows below the cursor
     row_samples recognises the rows of an only parent under another address
     request_times chooses the layout of `{since}`, and sends it early if the API's zone is unknown
     unix_times  tells a Unix time in the future from a large id

@@ -156,7 +156,7 @@ class KnownRows:
         self._floor = since.value if noted is None or self._has_settled else selection.since
         """The overlap of the next run does not reach below this value."""
 
-        digests = _decode_digests(noted.digests) if noted else []
+        digests = decode_digests(noted.digests) if noted else []
         self._missing = Counter(digests)
         """The noted rows that have not come yet."""
         self._versions = {digest[:_ID_BYTES] for digest in digests if hasher.version_fields} - {_NO_ID}
@@ -183,7 +183,7 @@ class KnownRows:
         self.steps_back = progress.steps_back
         # Their values are unknown. The highest that they may have keeps them long enough, unless rows are counted.
         is_counted = progress.low is not None and not _is_time(progress.cursor)
-        digests = _decode_digests(progress.digests)
+        digests = decode_digests(progress.digests)
         self._rows = {ordering.to_sort_key(progress.low if is_counted else progress.cursor): digests}
         self._count = progress.count or len(digests)
         if self._since.has_overlap:  # the earlier attempt may have met a late row
@@ -444,6 +444,6 @@ def _encode_digests(digests: Iterable[bytes]) -> str:
     return base64.b64encode(b"".join(digests)).decode()
 
 
-def _decode_digests(text: str) -> list[bytes]:
+def decode_digests(text: str) -> list[bytes]:
     data = base64.b64decode(text)
     return [data[start : start + _DIGEST_BYTES] for start in range(0, len(data), _DIGEST_BYTES)]

@@ -22,12 +22,14 @@ from plugins.http.known_parents import MAX_PARENTS, KnownParents, NotedParents, 
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
 from plugins.http.options import HttpOptions
 from plugins.http.request_times import TimeStyle, choose_style
+from plugins.http.rewinds import RewindCheck
 from plugins.http.selection import TimeFilter
 from plugins.http.template import find_placeholders
 
 STYLE_KEY = "time style"
 PARENTS_KEY = "known parents"
-KEYS = (KNOWN_ROWS_KEY, STYLE_KEY, PARENTS_KEY)
+REWIND_KEY = "went back"
+KEYS = (KNOWN_ROWS_KEY, STYLE_KEY, PARENTS_KEY, REWIND_KEY)
 
 
 def select_entries(source_state: Mapping[str, Any]) -> dict[str, Any]:
@@ -51,6 +53,7 @@ class RunMemory:
         cursor: The highest value that an earlier run has read; None if there is none.
         rows: The rows that the sinks have. It exists after `start`.
         parents: The parents that have been read; None if the source has no list of them.
+        rewinds: Notices an API that was restored. It exists after `start`, unless new parents may bring older rows.
         style: How `{since}` is sent.
 
     """
@@ -69,6 +72,7 @@ class RunMemory:
         self._hasher = _build_hasher(plugin, request.stream, request.since, options)
         self._noted = load_noted_rows(request.since, self._stored.get(KNOWN_ROWS_KEY))
         self.parents = self._load_parents()
+        self.rewinds: RewindCheck | None = None
         self._has_seen_time = False
         # A cursor in the standard form is an example too. A stated zone may be newer than the stored style.
         style = msgspec.convert(self._stored.get(STYLE_KEY), TimeStyle | None)
@@ -92,6 +96,9 @@ class RunMemory:
     def start(self, selection: TimeFilter, began: float, progress: Mapping[str, Any]) -> None:
         """Begin to read. `began`: the start of the run. `progress`: the entries in the position that it resumes."""
         self.rows = KnownRows(self._since, selection, self._hasher, noted=self._noted, began=began, plugin=self._plugin)
+        if self.parents is None:
+            stored = self._stored.get(REWIND_KEY)
+            self.rewinds = RewindCheck(self._since, selection, self._hasher, rows=self._noted, stored=stored)
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
         if self.parents and PARENTS_KEY in progress:
@@ -128,6 +135,8 @@ class RunMemory:
 
         for page in self.rows.select_rows(batch, is_last="done" in batch.end):
             is_last = "done" in page.end
+            if is_last:
+                self._report_restored_api()
             entries = {
                 KNOWN_ROWS_KEY: self.rows.encode_notes(self._plugin.clock(), is_last=is_last),
                 STYLE_KEY: msgspec.to_builtins(self._next_style if is_last else self.style) or None,
@@ -137,6 +146,10 @@ class RunMemory:
             elif changed := self._select_changes(entries):
                 page.end = {**page.end, FINAL_STATE_KEY: changed}
             yield page
+
+    def _report_restored_api(self) -> None:
+        if self.rewinds and (doubt := self.rewinds.find_doubt(suggest_reading_again(self._plugin, self._since))):
+            self._plugin.report(doubt)
 
     def _report_unread_parents(self, count: int) -> None:
         problem = (
@@ -149,6 +162,8 @@ class RunMemory:
     def _select_changes(self, entries: dict[str, Any]) -> dict[str, Any]:
         if self.parents:
             entries = entries | {PARENTS_KEY: self.parents.encode_notes()}
+        if self.rewinds and self.context.resume is None:  # a resumed run has not seen the earlier pages
+            entries = entries | {REWIND_KEY: self.rewinds.encode_notes()}
         changed = {key: entry for key, entry in entries.items() if entry != self._stored.get(key)}
         if self.parents and self.parents.is_full and PARENTS_KEY in changed:
             self._plugin.report(

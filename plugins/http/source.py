@@ -453,7 +453,10 @@ class HttpSource(
         if self.options.add_fields and batch.records:
             more = render_template(self.options.add_fields, values)
             batch.records = [{**record, **more} for record in batch.records]
+        records = batch.records
         selection.filter_batch(batch, own_start=values.get(OWN_START))
+        if self._memory and self._memory.rewinds:
+            self._memory.rewinds.note_rows(records)
         if self._memory and self._memory.parents:
             self._memory.parents.note_parent(values, batch.records, selection)
         batch.dropped = [*batch.dropped, *self._levels.dropped]

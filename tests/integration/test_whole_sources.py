@@ -231,6 +231,54 @@ async def test_an_api_that_went_back_is_reported(
         assert not await run_with(10)
 
 
+@pytest.mark.parametrize("keyed", [False, True])
+@pytest.mark.parametrize(
+    ("later", "is_restored"),
+    [
+        pytest.param([[(1, "a"), (2, "new")]], True, id="below the cursor"),
+        pytest.param([[(1, "a"), (2, "new"), (3, "new"), (4, "new")]], True, id="past the cursor"),
+        pytest.param([[], [(1, "a"), (3, "new")]], True, id="after an empty answer"),
+        pytest.param([[(1, "a")], [(1, "a"), (4, "d")]], False, id="newest rows deleted"),
+        pytest.param([[(1, "a"), (2, "b"), (3, "c"), (4, "d")]] * 2, False, id="replica caught up"),
+    ],
+)
+async def test_an_api_that_gives_out_its_ids_again_stops(running, client, keyed, later, is_restored):
+    rows = [(1, "a"), (2, "b"), (3, "c")]
+
+    async def answer(_):
+        return web.json_response([{"id": number, "text": text} for number, text in rows])
+
+    async with serve_api() as api:
+        api.handler = answer
+        spec = build_spec({"plugin": "http", "url": api.build_url()}, mode="incremental", incremental={"field": "id"})
+        name = spec["name"]
+        mode = {"mode": "upsert", "key": ["id"]} if keyed else {"mode": "append"}
+        spec["sink"] = {"plugin": "sql", "path": f"{name}.db", "table": "t", **mode}
+        await client.wait(await client.submit(spec), timeout=HANG_TIMEOUT)
+
+        def read_copy():
+            with contextlib.closing(sqlite3.connect(running.root / f"{name}.db")) as db:
+                return db.execute("SELECT id, text FROM t ORDER BY id").fetchall()
+
+        for rows[:] in [[(1, "a")], *later[:-1]]:
+            await client.run(name, timeout=HANG_TIMEOUT)
+        rows[:] = later[-1]
+        if not is_restored:
+            await client.run(name, timeout=HANG_TIMEOUT)
+            assert read_copy() == [(1, "a"), (2, "b"), (3, "c"), (4, "d")]
+            return
+
+        remedy = "--reload" if keyed else "--full-refresh"
+        for _ in range(2):
+            with pytest.raises(RunFailed, match=f"restored from a backup.*{remedy}.*restored-source"):
+                await client.run(name, timeout=HANG_TIMEOUT)
+        assert read_copy() == [(1, "a"), (2, "b"), (3, "c")]
+
+        await client.run(name, reload=keyed, full_refresh=not keyed, yes=True, timeout=HANG_TIMEOUT)
+        await client.run(name, timeout=HANG_TIMEOUT)
+        assert set(rows) <= set(read_copy())
+
+
 async def test_a_redis_stream_that_went_back_is_reported(client: AsyncClient, redis: str) -> None:
     source = {"plugin": "redis-stream", "url": redis, "key": "went-back", "idle_timeout": 0.01}
     spec = build_spec(source, mode="incremental")
