@@ -93,7 +93,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `options`: the names of the further plugin options that it sets.
     - `ssh`: the SSH server as `user@host:port`, or null.
     - `tls`: the TLS files that it has, out of `ca`, `cert` and `key`.
-    - `tls_mode`: the value of its option `tls`. Only a node that stores the connection tells it.
+    - `tls_mode`: the value of its option `tls`. The list of all connections leaves it out.
     - `credentials`: the section of `node.toml` that has its role or its command, or null.
     - `granted`: an admin of the whole mesh has added it, so its host and port are allowed even if they are private.
     - `proxy`: it is a proxy, which a source names with its option `proxy`.

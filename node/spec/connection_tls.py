@@ -1,7 +1,7 @@
 """Decides which connections to a database get the strongest `tls` that works, and words the result.
 
 With `tls = "auto"`, a login goes on without TLS if the server, or somebody in between, says that it has none. So a
-connection that has worked with TLS when it was added requires TLS from then on.
+connection that has worked with TLS when it was added requires TLS from then on, also if it is added again.
 """
 
 from collections.abc import Iterable
@@ -41,6 +41,19 @@ def choose_common_tls(strongest: Iterable[str]) -> str:
     return next((tls for tls in _STORED if tls in modes), "") if modes <= _STORED.keys() else ""
 
 
-def require_tls(spec: ConnectionSpec, tls: str) -> tuple[ConnectionSpec, str]:
-    """Return the connection with a result of `choose_common_tls`, and a note that tells the user."""
-    return replace(spec, options=spec.options | {"tls": tls}), _STORED[tls]
+def choose_kept_tls(info: ConnectionInfo, before: ConnectionInfo) -> str:
+    """Return the `tls` that a connection takes from the one that it replaces, or "". `before` needs its `tls_mode`.
+
+    A new trial would not do, because it fails with a wrong password, and somebody in between can make it find no TLS.
+    """
+    if before.tls_mode in _STORED and before.place == info.place and may_require_tls(info):
+        return str(before.tls_mode)
+    return ""
+
+
+def require_tls(spec: ConnectionSpec, tls: str, *, is_kept: bool = False) -> tuple[ConnectionSpec, str]:
+    """Return the connection with a result of `choose_common_tls` or `choose_kept_tls`, and a note for the user."""
+    note = _STORED[tls]
+    if is_kept:
+        note = f"kept tls={tls}, so the connection still requires TLS; to change that, add it with --option tls=MODE"
+    return replace(spec, options=spec.options | {"tls": tls}), note

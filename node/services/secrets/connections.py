@@ -22,6 +22,7 @@ from collect_node.schema.connections import (
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Name
 from collect_node.schema.tasks import ProblemItem
+from gossip.identity import NodeId
 from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, read_typed_body
 from node.api.route import delete, get, patch, post, put
@@ -33,7 +34,7 @@ from node.core.scheduling.task import LiveTask
 from node.service import ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester, ProbeConnection
 from node.services.secrets.distribution import SecretDistribution, SecretValue
-from node.spec.connection_tls import NO_LOGIN_NOTE, may_require_tls, require_tls
+from node.spec.connection_tls import NO_LOGIN_NOTE, choose_kept_tls, may_require_tls, require_tls
 from node.spec.connections import (
     Connection,
     build_connection,
@@ -84,6 +85,13 @@ class MapDependentTasks(Call[dict[str, list[str]]], name="connection-users"):
     only_full_copies: bool = False
 
 
+class ReadTlsMode(Call[str | None], name="connection-tls"):
+    """A node that does not store a connection -> those that do. The answer is its option `tls`, or None."""
+
+    tenant: str
+    connection: str
+
+
 class ConnectionRoutes:
     tag = "connections"
 
@@ -119,16 +127,33 @@ class ConnectionRoutes:
             known = (info.name for info in connections.values() if info.tenant == owner)
             remedy = suggest_closest_word(name, known, "`collect connections list` names them")
             raise build_not_found(f"the tenant {owner} has no connection {name[:64]!r}; {remedy}")
-        if "tls" in info.options:
-            with contextlib.suppress(Retryable):  # this node does not store it
-                options = self._host.secrets.read_connection(owner, name).spec.options
-                info = replace(info, tls_mode=options.get("tls", msgspec.UNSET))
-        return self._add_holders(info)
+        return self._add_holders(await self._add_tls_mode(info))
 
-    def _add_holders(self, info: ConnectionInfo) -> ConnectionInfo:
+    async def _add_tls_mode(self, info: ConnectionInfo) -> ConnectionInfo:
+        """Add the value of the option `tls`, which only the nodes know that store the connection."""
+        if "tls" not in info.options:
+            return info
+        call = ReadTlsMode(info.tenant, info.name)
+        mode = await self._read_tls_mode(call)
+        if mode is None:
+            answers = await self._host.rpc.call_all(self._list_holders(info), call)
+            mode = next(filter(None, answers.values()), None)
+        return replace(info, tls_mode=mode or msgspec.UNSET)
+
+    @handles
+    async def _read_tls_mode(self, call: ReadTlsMode) -> str | None:
+        try:
+            return self._host.secrets.read_connection(call.tenant, call.connection).spec.options.get("tls")
+        except Retryable:
+            return None
+
+    def _list_holders(self, info: ConnectionInfo) -> list[NodeId]:
         key = make_connection_key(info.tenant, info.name)
         live = self._host.core.ownership.get_live_nodes()
-        names = (peer.name for node, peer in self._host.node_info.items() if node in live and key in peer.secrets)
+        return [node for node, peer in self._host.node_info.items() if node in live and key in peer.secrets]
+
+    def _add_holders(self, info: ConnectionInfo) -> ConnectionInfo:
+        names = (self._host.node_info[node].name for node in self._list_holders(info))
         return replace(info, nodes=tuple(sorted(names)))
 
     @put(
@@ -152,7 +177,7 @@ class ConnectionRoutes:
         """Add a connection, or replace the one of this name.
 
         With a token for the whole mesh, this allows the host and port for that connection alone. A replaced connection
-        passes on nothing except its `nodes`.
+        passes on only its `nodes`, and a `tls` of `on` or `verify` if it leads to the same database.
 
         Unless `tls` is given, the nodes sign in to a PostgreSQL or MySQL server on another host, and the connection
         stores the strongest `tls` that works. `notes` then says so.
@@ -167,10 +192,17 @@ class ConnectionRoutes:
         self._distribution.require_room(caller.tenant, key)
         if caller.tenant and before is None:
             self._require_quota(owner)
+
+        notes = []
+        if before is not None and (tls := choose_kept_tls(connection.info, await self._add_tls_mode(before))):
+            spec, note = require_tls(connection.spec, tls, is_kept=True)
+            connection = _replace_options(connection.info, spec)
+            notes.append(note)
+
         change = await self._store_connection(request, connection, same_database=same_database, confirmed=confirmed)
         if may_require_tls(connection.info):
             return await self._store_strongest_tls(request, change, connection.spec, before)
-        return change
+        return replace(change, notes=notes)
 
     def _require_quota(self, tenant: str) -> None:
         count = sum(other.tenant == tenant for other in self._host.health.list_connections().values())
@@ -195,8 +227,7 @@ class ConnectionRoutes:
             return added
 
         spec, note = require_tls(spec, tls)
-        info = replace(added.connection, options=tuple(sorted(spec.options)), nodes=())
-        change = await self._publish_connection(request, Connection(info, spec), before)
+        change = await self._publish_connection(request, _replace_options(added.connection, spec), before)
         return replace(change, warnings=list(dict.fromkeys([*added.warnings, *change.warnings])), notes=[note])
 
     @patch(
@@ -428,6 +459,11 @@ class ConnectionRoutes:
         info = await self.get_connection(name, owner)
         isolated = caller.tenant is not None or (owner != DEFAULT and owner in self._host.quotas.tenants)
         return await self._tester.test_connection(ProbeConnection(info, isolated, streams, schema))
+
+
+def _replace_options(info: ConnectionInfo, spec: ConnectionSpec) -> Connection:
+    """Return the connection to store after the options in its `spec` have changed."""
+    return Connection(replace(info, options=tuple(sorted(spec.options)), nodes=()), spec)
 
 
 def _protect_proxy(stored: ConnectionInfo | None, caller: Caller) -> None:

@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from collect_node import ProblemError
 from collect_node._plugin.hosts import is_loopback
@@ -16,7 +17,7 @@ from collect_node.plugin import CollectError, Permanent
 from collect_node.schema.cluster import Diagnosis
 from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
 from node.base.address import list_local_addresses
-from node.spec.connection_tls import choose_common_tls, may_require_tls
+from node.spec.connection_tls import choose_common_tls, choose_kept_tls, may_require_tls
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from tests.node.certificates import issue_certificate
 from tests.node.commands.cli.connections.commands import collect
@@ -141,6 +142,12 @@ async def test_postgresql_is_refused_once_it_has_lost_its_tls(folder, address, o
             collect("connections", "add", "own", url, "--local", "--password-stdin", stdin=PASSWORD)
         assert '"tls" = "verify"' in (tmp_path / "config/collect/connections.toml").read_text()
 
+        collect("connections", "add", "own", url, "--local", "--password-stdin", stdin="mistyped")
+        assert '"tls" = "verify"' in (tmp_path / "config/collect/connections.toml").read_text()
+        await owner.add_connection("shop", replace(spec, password="mistyped"))
+        assert (await owner.get_connection("shop")).tls_mode == "on"
+        await owner.add_connection("shop", spec)
+
         await set_certificate(admin, folder, "renewed")
         await owner.test_connection("shop")
 
@@ -174,7 +181,11 @@ async def test_mysql_is_refused_once_it_has_lost_its_tls(tmp_path, address, owne
         with pytest.raises(ProblemError, match=r"does not encrypt connections; turn on TLS.*--option tls=auto"):
             await owner.test_connection("crm")
 
-        assert (await owner.add_connection("crm", spec)).notes == []
+        assert "kept tls=on" in str((await owner.add_connection("crm", spec)).notes)
+        with pytest.raises(ProblemError, match="does not encrypt connections"):
+            await owner.test_connection("crm")
+
+        assert (await owner.add_connection("crm", replace(spec, options={"tls": "auto"}))).notes == []
         await owner.test_connection("crm")
         await owner.remove_connection("crm")
 
@@ -201,3 +212,18 @@ def test_only_an_open_choice_on_the_network_is_made(url, more, expected):
 )
 def test_the_stored_value_works_on_all_nodes(found, stored):
     assert choose_common_tls(found) == stored
+
+
+@pytest.mark.parametrize(
+    ("before", "more", "kept"),
+    [
+        ("verify", {}, "verify"),
+        ("on", {}, "on"),
+        ("off", {}, ""),
+        ("on", {"place": "another database"}, ""),
+        ("on", {"options": ("tls",)}, ""),
+    ],
+)
+def test_a_replaced_connection_passes_on_that_it_requires_tls(before, more, kept):
+    info = ConnectionInfo(name="c", url="postgresql://u@db/d", plugin="sql", place="shop")
+    assert choose_kept_tls(replace(info, **more), replace(info, tls_mode=before)) == kept

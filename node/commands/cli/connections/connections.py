@@ -134,10 +134,14 @@ def add_connection(
 
 def _require_local_tls(name: str, spec: ConnectionSpec) -> ConnectionSpec:
     """Add the strongest `tls` that works from this host, as a node does for a connection of the mesh."""
-    from node.spec.connection_tls import NO_LOGIN_NOTE, choose_common_tls, may_require_tls, require_tls
+    from node.spec.connection_tls import NO_LOGIN_NOTE, choose_common_tls, choose_kept_tls, may_require_tls, require_tls
 
     connection = local.check_local_connection(name, spec)
     if not may_require_tls(connection.info):
+        return spec
+    if (before := _describe_replaced_connection(name)) and (tls := choose_kept_tls(connection.info, before)):
+        spec, note = require_tls(spec, tls, is_kept=True)
+        print(note, file=sys.stderr)
         return spec
     from node.execution.jobs.probe import build_tls_probe_job
 
@@ -150,6 +154,17 @@ def _require_local_tls(name: str, spec: ConnectionSpec) -> ConnectionSpec:
         spec, note = require_tls(spec, tls)
         print(note, file=sys.stderr)
     return spec
+
+
+def _describe_replaced_connection(name: str) -> ConnectionInfo | None:
+    """Describe the local connection of this name, if it is valid and has the option `tls`."""
+    spec = local.read_local_connections().get(name)
+    if spec is None or "tls" not in spec.options:
+        return None
+    try:
+        return replace(local.check_local_connection(name, spec).info, tls_mode=spec.options["tls"])
+    except UsageError:
+        return None
 
 
 def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file: bool) -> ConnectionSpec:
