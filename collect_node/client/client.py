@@ -2410,7 +2410,8 @@ class AsyncClient(Connection):
         Args:
             name: The name of the secret.
             value: Its value.
-            hosts: The only hosts to which tasks may send it.
+            hosts: The only hosts to which tasks may send it. By default, a secret that exists keeps its hosts, and a
+                new one may go to any. `["*"]` lifts an earlier binding.
             nodes: The names of the only nodes that store it. By default all nodes do.
 
         Returns:

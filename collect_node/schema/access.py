@@ -29,6 +29,7 @@ class SecretChange(msgspec.Struct, kw_only=True):
     """The `nodes` that have stored or deleted a secret. `failed` maps each other node's name to its error.
 
     `pending` names the nodes that are away, and get the change when they return. `warnings` name such regions.
+    `hosts`: the hosts to which a stored secret is bound, or null for any.
     """
 
     name: str
@@ -36,6 +37,7 @@ class SecretChange(msgspec.Struct, kw_only=True):
     failed: dict[str, str]
     pending: list[str] = []
     warnings: list[str] = []
+    hosts: list[str] | None = None
 
 
 class JoinToken(msgspec.Struct, kw_only=True):

@@ -11,6 +11,7 @@ from aiohttp.test_utils import BaseTestServer, TestServer
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import Secret
+from collect_node.schema.connections import ConnectionSpec
 from gossip.member import MemberState
 from node.startup.app import NodeApp
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
@@ -107,6 +108,51 @@ async def test_a_bound_secret_is_refused_to_another_host_at_submit(
         assert "--host" in str(item.remedy)
         assert CANARY not in str(refused.value.problem)
     assert listener.tokens == []
+
+
+async def test_a_new_value_keeps_the_hosts_until_they_are_lifted(
+    clients: list[AsyncClient], listener: TokenRecordingServer
+) -> None:
+    first, second = clients
+    await first.store_secret("API", "old", hosts=["api.example.com"], nodes=["first"])
+    assert (await second.store_secret("API", CANARY)).hosts == ["api.example.com"]
+    with pytest.raises(ProblemError, match=BINDING_ERROR):
+        await first.submit_task(listener.make_task())
+
+    with pytest.raises(ProblemError, match="allows any host"):
+        await second.store_secret("API", CANARY, hosts=["*", "api.example.com"])
+    assert (await second.store_secret("API", CANARY, hosts=["*"])).hosts is None
+    task = await first.submit_task(listener.make_task())
+    assert (await wait_for_task(first, task.id)).state == "succeeded"
+
+    await first.store_secret("API", CANARY, hosts=["api.example.com"])
+    await first.delete_secret("API")
+    assert (await second.store_secret("API", CANARY)).hosts is None
+
+
+async def test_a_new_value_needs_its_hosts_if_the_nodes_disagree(
+    nodes: list[NodeApp], clients: list[AsyncClient]
+) -> None:
+    for node in nodes:
+        node.host.secrets.put("API", "old", [f"{node.config.node.name}.example.com"])
+        node.health.broadcast_node_info()
+    await wait_until(lambda: sum("API" in info.bindings for info in nodes[0].host.node_info.values()) == 2)
+
+    with pytest.raises(ProblemError, match="bind API to different hosts"):
+        await clients[0].store_secret("API", CANARY)
+    assert len((await clients[0].store_secret("API", CANARY, hosts=["api.example.com"])).nodes) == 2
+
+
+async def test_a_connection_keeps_its_tls_through_a_node_that_does_not_store_it(clients: list[AsyncClient]) -> None:
+    first, second = clients
+    url = "postgresql://reader@db.example.com/shop"
+    await first.add_connection("shop", ConnectionSpec(url=url, options={"tls": "verify"}, nodes=("first",)))
+    assert (await second.get_connection("shop")).tls_mode == "verify"
+
+    assert "kept tls=verify" in str(
+        (await second.add_connection("shop", ConnectionSpec(url=url, password="new"))).notes
+    )
+    assert (await first.get_connection("shop")).tls_mode == "verify"
 
 
 async def test_a_task_from_before_the_binding_does_not_get_the_secret(

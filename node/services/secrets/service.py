@@ -10,6 +10,7 @@ from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta
+from msgspec.structs import replace
 
 from collect_node._plugin.hosts import InvalidHost, normalize_host
 from collect_node.grouping import group_pairs
@@ -39,8 +40,9 @@ MAX_HOSTS_LENGTH = 4096
 _HOST_NAME = r"^(?=.{1,253}$)(\*\.)?([\w-]{1,63}\.)*(?![0-9]+$|0[xX][0-9a-fA-F]*$)[\w-]{1,63}$"
 _HOST_FORMS = [{"type": "string", "pattern": _HOST_NAME}, {"format": "ipv4"}, {"format": "ipv6"}]
 """Describes in OpenAPI what `_is_host_pattern` accepts."""
+ANY_HOST = "*"
 
-_Host = Annotated[str, Meta(extra_json_schema={"anyOf": _HOST_FORMS})]
+_Host = Annotated[str, Meta(extra_json_schema={"anyOf": [*_HOST_FORMS, {"const": ANY_HOST}]})]
 _NAME = Param(
     "The name of the secret.",
     shape=Annotated[str, Meta(pattern=r"^(?!.*(\.hosts|__HOSTS)$)[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}$")],
@@ -50,7 +52,8 @@ _NAME = Param(
 class SecretBody(RequestBody):
     """A request to store a secret.
 
-    `hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host.
+    `hosts`: the only hosts that may receive the secret; `*.example.org` means its subdomains. Default: any host, or
+    the hosts that the secret is bound to already. `["*"]` lifts that binding.
 
     `nodes`: the names of the only nodes that store it. Default: all nodes, or the limit that the secret has already.
     `["*"]` lifts that limit.
@@ -117,7 +120,7 @@ class SecretService(Service):
                 secrets.append(Secret(name=name, hosts=bound, nodes=sorted(nodes), limited_to=limit))
         return secrets
 
-    @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(422, 503), destroys=False)
+    @put("/v1/secrets/{name}", role="admin", scope="tenant", body=SecretBody, problems=(409, 422, 503), destroys=False)
     async def store_secret(self, name: SecretName, caller: Caller, request: web.Request) -> SecretChange:
         """Store a secret on all nodes, or on those in `nodes`.
 
@@ -130,11 +133,28 @@ class SecretService(Service):
         if caller.tenant and before is None:
             self._require_quota(caller.tenant)
         self._distribution.require_room(caller.tenant, name)
-        record_change(request, before, {"hosts": body.hosts, "value": MASK})
+        hosts = self._choose_hosts(name, body.hosts)
+        record_change(request, before, {"hosts": hosts, "value": MASK})
         nodes = self._distribution.choose_nodes(name, body.nodes)
-        return await self._distribution.publish_change(
-            name, SecretValue(body.value, body.hosts), nodes, who=caller.name
-        )
+        change = await self._distribution.publish_change(name, SecretValue(body.value, hosts), nodes, who=caller.name)
+        return replace(change, hosts=hosts)
+
+    def _choose_hosts(self, name: str, wanted: list[str] | None) -> list[str] | None:
+        """Return the hosts for a new value, by default those of the old one; None for any host."""
+        if wanted is not None:
+            return None if ANY_HOST in wanted else wanted
+
+        live = self.host.core.ownership.get_live_nodes()
+        holders = (info for node, info in self.host.node_info.items() if node in live and name in info.bindings)
+        bindings = {frozenset(info.bindings[name]) for info in holders}
+        if len(bindings) > 1:  # files or variables of the operator
+            raise build_refusal(
+                409,
+                "different-hosts",
+                f"the nodes bind {name} to different hosts, which `collect secrets list` shows; name the hosts of the "
+                "new value with --host",
+            )
+        return sorted(bindings.pop()) if bindings else None
 
     def _require_quota(self, tenant: str) -> None:
         limit = self._distribution.get_max_secrets(tenant)
@@ -188,9 +208,11 @@ async def _read_secret(request: web.Request) -> SecretBody:
             "/hosts", f"has more than {MAX_HOSTS_LENGTH} characters", remedy="use a pattern such as *.example.com"
         )
     if body.hosts == []:
-        problems.add("/hosts", "is empty", remedy="name a host, or leave out hosts to allow any")
+        problems.add("/hosts", "is empty", remedy=f'name a host, or "{ANY_HOST}" to allow any')
     for index, host in enumerate(body.hosts or ()):
-        if not _is_host_pattern(host):
+        if host == ANY_HOST and len(body.hosts or ()) > 1:
+            problems.add(f"/hosts/{index}", "allows any host", value=host, remedy="remove it, or the other hosts")
+        elif host != ANY_HOST and not _is_host_pattern(host):
             problems.add(
                 f"/hosts/{index}",
                 "is not a host",

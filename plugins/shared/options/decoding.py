@@ -46,7 +46,8 @@ _ROUTING_HEADER = re.compile(
 )
 """Headers by which a proxy or CDN chooses the site that gets a request."""
 HOST_REMEDY = (
-    f"correct the task, or store the secret again with {Phrase('store-secret')} and name this host with --host"
+    f"correct the task, or store the secret again with {Phrase('store-secret')} and name this host with --host; "
+    '--host "*" allows any'
 )
 
 

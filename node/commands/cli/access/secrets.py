@@ -50,7 +50,11 @@ def set_secret(
         ),
     ] = None,
     host: Annotated[
-        RepeatedOption, Parameter(help='A host that the secret may go to, or "*.example.com". Repeat it for several.')
+        RepeatedOption,
+        Parameter(
+            help='A host that the secret may go to, or "*.example.com". Repeat it for several. Without it, a secret '
+            'keeps its hosts. "*" lifts that binding.'
+        ),
     ] = (),
     nodes: Nodes = (),
     output: Output = "table",
@@ -78,14 +82,17 @@ def set_secret(
         endpoint, lambda client: client.store_secret(name, value, hosts=host or None, nodes=split_node_names(nodes))
     )
 
-    _warn_of_weak_secrets({name: value}, host)
+    _warn_of_weak_secrets({name: value}, host, [change])
     return print_node_results(change, "stored", output)
 
 
-def _warn_of_weak_secrets(values: Mapping[str, str], hosts: Sequence[str]) -> None:
-    if not hosts:
-        print_warning(f"any task may send {abbreviate_names(list(values))} to any host; bind it with --host")
-    elif short := [name for name, value in values.items() if len(value) < MIN_LENGTH_IN_DATA]:
+def _warn_of_weak_secrets(values: Mapping[str, str], hosts: Sequence[str], changes: Sequence[SecretChange]) -> None:
+    unbound = [change.name for change in changes if change.hosts is None]
+    if unbound and not hosts:
+        print_warning(f"any task may send {abbreviate_names(unbound)} to any host; bind it with --host")
+
+    bound = [change.name for change in changes if change.hosts is not None]
+    if short := [name for name in bound if len(values[name]) < MIN_LENGTH_IN_DATA]:
         print_warning(
             f"{abbreviate_names(short)} has fewer than {MIN_LENGTH_IN_DATA} characters, so it is not masked if a "
             "server repeats it in its data; use a longer one"
@@ -108,7 +115,7 @@ def _set_secrets(
             print_progress("stored", len(changes), len(values))
 
     call_mesh(endpoint, store_secrets)
-    _warn_of_weak_secrets(values, hosts)
+    _warn_of_weak_secrets(values, hosts, changes)
     results = Counter((row["node"], row["result"]) for change in changes for row in _build_node_rows(change, "stored"))
     rows = [{"node": node, "secrets": count, "result": result} for (node, result), count in sorted(results.items())]
     print_result(changes, rows, output)
