@@ -152,12 +152,13 @@ def test_an_edit_asks_before_another_list_replaces_the_result(task: ListTask) ->
 
 
 @pytest.mark.parametrize("one_result", ["true", "false"])
-def test_a_list_of_page_numbers_gets_a_warning(task: ListTask, one_result: str) -> None:
+def test_a_list_of_page_numbers_reads_each_page_once(task: ListTask, one_result: str) -> None:
     task.write_list("123")
     task.submit(TO_TABLE, url="/paged/p?page={target.sku}", one_result=one_result)
     for command in ("run NAME --wait", "show NAME"):
         task.collect(command)
-        assert 'set next = "" in the source' in " ".join(task.warnings.split())
+        assert task.warnings == ""
+    assert task.read_names() == ["p1", "p2", "p3"]
 
 
 @pytest.mark.core

@@ -78,7 +78,8 @@ async def test_a_target_is_compared_and_repaired_alone(own_node: RunningNode, ta
 async def test_a_target_is_reloaded_alone(own_node: RunningNode, table: str) -> None:
     name = f"reloaded{table}"
     async with AsyncClient(own_node.url) as client:
-        await client.submit(create_shops(own_node.root, name, table))
+        without_overlap = {"incremental": {"field": "id", "lag": 0}}  # so only a reload finds a row below the cursor
+        await client.submit(create_shops(own_node.root, name, table) | without_overlap)
         await wait_for_task(client, name)
         for shop in "ab":
             query_sqlite(own_node.root / f"{name}-{shop}.db", "UPDATE t SET id = 0 WHERE id = 1")
