@@ -20,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -109,7 +110,9 @@ def run_server(
             try:
                 probe()
                 break
-            except Exception:  # noqa: BLE001 -- each driver has its own
+            except Exception as error:  # noqa: BLE001 -- each driver has its own
+                if isinstance(error, urllib.error.HTTPError):  # it holds the response, such as the 503 of a start
+                    error.close()
                 if process.poll() is not None or time.monotonic() > end:
                     pytest.fail(f"{command[0]} does not answer: {log.read_text(errors='replace')[-2000:]}")
                 time.sleep(0.1)

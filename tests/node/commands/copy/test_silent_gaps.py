@@ -269,12 +269,16 @@ def test_rejected_rows_of_one_of_several_tables_can_be_dismissed(copy: Any) -> N
     assert (copy(*command, "--set", "expect.dismiss=rejected"), copy(*command)) == ([], [])
 
 
-def test_retries_count_a_rejected_row_at_the_cursor_once() -> None:
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_retries_count_a_rejected_row_at_the_cursor_once(is_read_again: bool) -> None:
     create_strict_table()
     add_orders(1)
     query_sqlite(Path("shop.db"), "UPDATE orders SET qty = 50 WHERE id = 2")
-    counts = [select_messages(copy_afresh(*ORDERS, "--key", "id", code=3), REJECTED) for _ in range(3)]
-    assert counts[1:] == [["1 row, which the copy may lack"]] * 2
+    command = (*ORDERS, "--key", "id", *(("--set", "incremental.lag=0") if is_read_again else ()))
+    copy_afresh(*command, code=3)
+    for _ in range(2):
+        warnings = copy_afresh(*command, code=3 if is_read_again else 0)
+        assert select_messages(warnings, REJECTED) == ["1 row, which the copy may lack"]
 
 
 @pytest.mark.parametrize("sink", ["out/", "out.duckdb", "delta:lake"])
