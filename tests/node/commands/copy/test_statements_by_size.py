@@ -19,6 +19,7 @@ from collect_node._plugin.data import MAX_VERIFIED_ROWS
 from node.execution.jobs.shard_size import SHARD_BYTES
 from node.execution.jobs.small_runs import MAX_RECORDS
 from plugins.mysql.dialect import Mysql
+from plugins.postgresql.session import IMPLICIT_READ_COMMITTED
 from plugins.sql.reading.scan import FIRST_TEXT_ROWS, MAX_ESTIMATED_ROWS, MAX_SMALL_ROWS, PAGE_ROWS
 from plugins.sql.reading.sizing import MIN_ROWS_TO_SHARD
 from plugins.sql.reading.small_tables import MAX_TABLE_BYTES
@@ -58,6 +59,8 @@ WIDE_ROW_BYTES = 960
 OTHER_ROW_BYTES = 12
 TINY = ("tiny0", "tiny1")
 MEASURED = ("t0", "t1")
+POSTGRESQL_COUNTS = f"SELECT query, CASE query WHEN '{IMPLICIT_READ_COMMITTED}' THEN -calls ELSE calls END {COUNTED}"
+"""Leaves out the two statements that set up a connection. A pool closes idle ones, so a slow host opens more."""
 MARIADB_COUNTS = """
     SELECT left(argument, 200), IF(argument LIKE 'SET STATEMENT lock_wait_timeout = 0 %', -4, 1)
     FROM mysql.general_log WHERE command_type IN ('Query', 'Execute', 'Bulk_execute')
@@ -134,7 +137,7 @@ def counted_postgresql(server: str) -> Server:
         numbers="generate_series(1, {}) AS seq",
         analyze="ANALYZE",
         reset_counts="SELECT pg_stat_statements_reset()",
-        read_counts=f"SELECT query, calls {COUNTED}",
+        read_counts=POSTGRESQL_COUNTS,
     )
 
 
