@@ -4,7 +4,7 @@ from tests.integration.repeated_runs import Job, run_sqlite
 from tests.plugins.databases import ScratchDatabase
 
 
-async def submit_task(job: Job, server: str, rows: int) -> ScratchDatabase:
+async def submit_task(job: Job, server: str, rows: int, **incremental: int) -> ScratchDatabase:
     shop = ScratchDatabase(server)
     shop.run(
         "CREATE TABLE t (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), n int)",
@@ -12,7 +12,7 @@ async def submit_task(job: Job, server: str, rows: int) -> ScratchDatabase:
     )
     sink = {"plugin": "sql", "path": f"{job.name}.db", "table": "t", "mode": "upsert", "on_delete": "delete"}
     source = {"plugin": "sql", "url": shop.url, "table": "t"}
-    await job.submit(source, sink, mode="incremental", incremental={"field": "n"})
+    await job.submit(source, sink, mode="incremental", incremental={"field": "n", **incremental})
     return shop
 
 

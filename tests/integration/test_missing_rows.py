@@ -27,7 +27,7 @@ async def test_rows_that_are_inserted_meanwhile_stay(job: Job, postgresql: str) 
 
 
 async def test_an_incomplete_source_costs_no_rows_silently(job: Job, postgresql: str) -> None:
-    shop = await submit_task(job, postgresql, 100)
+    shop = await submit_task(job, postgresql, 100, lag=0)  # an overlap would find the rows that return
     shop.run("CREATE TABLE backup AS TABLE t", "DELETE FROM t WHERE n <= 95")
     held = await job.run()
     assert (held.state, "keeps 95 rows" in str(held.error)) == ("partial", True)

@@ -4,6 +4,7 @@ import asyncio
 import sys
 import time
 
+from collect_node._plugin.outcomes import GAP
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import Task
 from node.commands.copy.copier import Copier
@@ -120,12 +121,14 @@ class Repeater(Copier):
         return FILE_SECONDS if writes_files and not self._call.job.spool else POLL_SECONDS
 
     def _print_problems(self, display: RepeatDisplay) -> None:
-        """Print each warning and each error of a stream once. The summary keeps only the latest warnings."""
+        """Print each warning, gap and error of a stream once. The summary keeps only the latest warnings."""
         self.result.warnings = list(dict.fromkeys(self.result.warnings))[-MAX_WARNINGS:]
         lines = [f"warning: {text}" for text in self.result.warnings]
         lines += [
             f"{table.name} has failed, and is tried again: {table.error}" for table in self.result.tables if table.error
         ]
+        if self.result.error and self.result.error.code == GAP:
+            lines.append(f"error: {self.result.error.message}")
         for line in lines:
             if line not in self._printed:
                 display.print_problem(line)
