@@ -33,13 +33,23 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
         spec["streams"] = {TABLE: {"source": {"url": f"/{TABLE}"}}}
     if case.on_delete != "default":
         sink["on_delete"] = case.on_delete
-    if case.has_cursor and case.on_delete in ("delete", "soft_delete"):  # the model says which deletes are applied
-        spec["expect"]["dismiss"] = "unapplied-deletes"
+    if gaps := _list_modelled_gaps(case):
+        spec["expect"]["dismiss"] = gaps
     if case.route == "site":
         spec["sites"] = {}
     if case.scope == "all-tables" and case.copies_in_groups:
         spec["limits"] = {"timeout": "1h"}  # that takes shards; the scope "many-tables" tests the group
     return spec
+
+
+def _list_modelled_gaps(case: Case) -> list[str]:
+    """List the gaps that the task may have, and for which the model says exactly what the sink holds."""
+    gaps = []
+    if case.has_cursor and case.on_delete in ("delete", "soft_delete"):
+        gaps.append("unapplied-deletes")
+    if case.has_cursor and case.route == "targets" and "rename_column" in case.events:
+        gaps.append("unfilled-columns")  # the earlier rows of a target do not get a new column
+    return gaps
 
 
 def _choose_write_options(case: Case, key: str) -> dict[str, Any]:
