@@ -21,7 +21,7 @@ from collect_node.plugin import Record, Since
 from collect_node.plurals import format_count
 from plugins.http.known_rows import NotedRows, RowHasher, decode_digests
 from plugins.http.selection import TimeFilter
-from plugins.shared.reading.overlap import is_below
+from plugins.shared.reading.overlap import is_below, is_counter
 
 
 class NotedRewind(msgspec.Struct, frozen=True):
@@ -84,8 +84,7 @@ class RewindCheck:
         if highest is None:  # it has no rows, or the requests name the cursor
             return msgspec.to_builtins(self._noted)
 
-        is_counter = ordering.get_domain(cursor) == ordering.NUMBER and not ordering.guess_units_per_second(cursor)
-        if not is_counter or cursor == self._since.start or not is_below(highest, cursor):
+        if not is_counter(cursor) or cursor == self._since.start or not is_below(highest, cursor):
             return None
         noted = self._noted or NotedRewind(cursor, highest, self._digests)
         return msgspec.to_builtins(replace(noted, highest=highest) if is_below(highest, noted.highest) else noted)

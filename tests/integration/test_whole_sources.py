@@ -260,7 +260,8 @@ async def test_an_api_that_gives_out_its_ids_again_stops(running, client, keyed,
             with contextlib.closing(sqlite3.connect(running.root / f"{name}.db")) as db:
                 return db.execute("SELECT id, text FROM t ORDER BY id").fetchall()
 
-        for rows[:] in [[(1, "a")], *later[:-1]]:
+        for answer_rows in [[(1, "a")], *later[:-1]]:  # the API first goes back
+            rows[:] = answer_rows
             await client.run(name, timeout=HANG_TIMEOUT)
         rows[:] = later[-1]
         if not is_restored:

@@ -39,7 +39,7 @@ from collect_node._plugin.remedies import Rerun
 from collect_node.plugin import Permanent, Position, Since
 from collect_node.plurals import format_count
 from plugins.shared.reading.future import has_zone
-from plugins.shared.reading.overlap import is_below
+from plugins.shared.reading.overlap import is_below, is_counter
 
 MAX_KEYS = 100_000
 """The most keys that a plan reads for one cursor value."""
@@ -417,8 +417,7 @@ def find_restore_doubt(
 
     No note tells these from collected rows. A time needs no such doubt, because it does not go back with its source.
     """
-    is_counter = ordering.get_domain(highest) == ordering.NUMBER and not ordering.guess_units_per_second(highest)
-    if since.keyed or since.has_lag or not (is_counter and is_below(highest, last_state.low)):
+    if since.keyed or since.has_lag or not (is_counter(highest) and is_below(highest, last_state.low)):
         return None
     return replace(RESTORED_SOURCE, table=source).attach(
         f"the source seems to be restored from a backup: its newest rows are gone, and its highest {since.field!r} is "

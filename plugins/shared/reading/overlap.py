@@ -274,6 +274,11 @@ def move_cursor_to(request: CollectRequest, start: Any, *, skips_ties: bool) -> 
     )
 
 
+def is_counter(cursor: Any) -> bool:
+    """Check whether a cursor value is a number, such as an id, and does not look like a Unix time."""
+    return ordering.get_domain(cursor) == ordering.NUMBER and not ordering.guess_units_per_second(cursor)
+
+
 def is_below(value: Any, limit: Any) -> bool:
     """Check whether two cursor values are of one kind, and the first is the lower one."""
     low = ordering.to_sort_key(value)

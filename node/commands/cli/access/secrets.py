@@ -88,7 +88,7 @@ def set_secret(
 
 def _warn_of_weak_secrets(values: Mapping[str, str], hosts: Sequence[str], changes: Sequence[SecretChange]) -> None:
     unbound = [change.name for change in changes if change.hosts is None]
-    if unbound and not hosts:
+    if unbound and not hosts:  # with --host "*", the user has chosen that
         print_warning(f"any task may send {abbreviate_names(unbound)} to any host; bind it with --host")
 
     bound = [change.name for change in changes if change.hosts is not None]

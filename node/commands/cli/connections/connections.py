@@ -163,7 +163,7 @@ def _describe_replaced_connection(name: str) -> ConnectionInfo | None:
         return None
     try:
         return replace(local.check_local_connection(name, spec).info, tls_mode=spec.options["tls"])
-    except UsageError:
+    except UsageError:  # a broken entry must remain replaceable
         return None
 
 
