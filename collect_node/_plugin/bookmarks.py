@@ -15,6 +15,8 @@ from collect_node._plugin.errors import Permanent
 CURSOR_MOVED = "cursor-moved"
 LAST_RESULT_KEY = "last-result"
 """The entry of `Source.source_state` that describes the result of a full run. Its bookmark keeps no other entry."""
+RESTORED_HINT = "restored"
+"""Key in the hints that is set if a run has stopped at a restored source, and none has been published since."""
 LAST_RESULTS_HINT = "last_results"
 """The hint with which `collect copy` describes the results that it replaces: stream -> (time, that entry or None)."""
 

@@ -447,3 +447,8 @@ def _encode_digests(digests: Iterable[bytes]) -> str:
 def decode_digests(text: str) -> list[bytes]:
     data = base64.b64decode(text)
     return [data[start : start + _DIGEST_BYTES] for start in range(0, len(data), _DIGEST_BYTES)]
+
+
+def get_row_id(digest: bytes) -> bytes | None:
+    """Return the part of a digest that stands for the row's id, or None if the row has no id."""
+    return None if digest.startswith(_NO_ID) else digest[:_ID_BYTES]

@@ -12,11 +12,12 @@ from typing import Any
 
 import msgspec
 
+from collect_node._plugin.bookmarks import RESTORED_HINT
 from collect_node._plugin.final_state import FINAL_STATE_KEY, KNOWN_ROWS_KEY
 from collect_node._plugin.notices import as_note
 from collect_node._plugin.outcomes import NEW_PARENT
 from collect_node._plugin.remedies import Rerun
-from collect_node.plugin import Batch, CollectContext, PluginContext, Since
+from collect_node.plugin import Batch, CollectContext, CollectRequest, PluginContext, Since
 from collect_node.plurals import format_count
 from plugins.http.known_parents import MAX_PARENTS, KnownParents, NotedParents, list_parent_placeholders
 from plugins.http.known_rows import KnownRows, NotedRows, RowHasher, load_noted_rows, lower_bound
@@ -32,9 +33,10 @@ REWIND_KEY = "went back"
 KEYS = (KNOWN_ROWS_KEY, STYLE_KEY, PARENTS_KEY, REWIND_KEY)
 
 
-def select_entries(source_state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the entries of a source state that belong to this module."""
-    return {key: source_state[key] for key in KEYS if source_state.get(key) is not None}
+def select_entries(request: CollectRequest) -> dict[str, Any]:
+    """Return the entries of the source state that belong to this module, and `RESTORED_HINT` if the request has it."""
+    entries = {key: request.source_state[key] for key in KEYS if request.source_state.get(key) is not None}
+    return entries | {RESTORED_HINT: True} if RESTORED_HINT in request.hints else entries
 
 
 def suggest_reading_again(plugin: PluginContext, since: Since) -> Rerun:
@@ -67,8 +69,8 @@ class RunMemory:
         self._since = request.since
         self.cursor = None if request.since.value == request.since.start else request.since.value
         self._options = options
-        # One of several endpoints has a plan, and only that gets the source state.
-        self._stored: Mapping[str, Any] = context.shard.start or request.source_state
+        # One of several endpoints has a plan, and only that gets the source state and the hint.
+        self._stored: Mapping[str, Any] = context.shard.start or select_entries(request)
         self._hasher = _build_hasher(plugin, request.stream, request.since, options)
         self._noted = load_noted_rows(request.since, self._stored.get(KNOWN_ROWS_KEY))
         self.parents = self._load_parents()
@@ -97,8 +99,14 @@ class RunMemory:
         """Begin to read. `began`: the start of the run. `progress`: the entries in the position that it resumes."""
         self.rows = KnownRows(self._since, selection, self._hasher, noted=self._noted, began=began, plugin=self._plugin)
         if self.parents is None:
-            stored = self._stored.get(REWIND_KEY)
-            self.rewinds = RewindCheck(self._since, selection, self._hasher, rows=self._noted, stored=stored)
+            self.rewinds = RewindCheck(
+                self._since,
+                selection,
+                self._hasher,
+                rows=self._noted,
+                stored=self._stored.get(REWIND_KEY),
+                has_stopped=RESTORED_HINT in self._stored,
+            )
         if noted := progress.get(KNOWN_ROWS_KEY):
             self.rows.resume(msgspec.convert(noted, NotedRows))
         if self.parents and PARENTS_KEY in progress:

@@ -201,7 +201,7 @@ class HttpSource(
         home = self._plan.levels[-1].home
         host = None if home is None else home.host
         if request.range is None:
-            return [ShardPlan(key="0", start=select_entries(request.source_state) or None, affinity=host)]
+            return [ShardPlan(key="0", start=select_entries(request) or None, affinity=host)]
 
         # The bounds keep the user's spelling, because the API may not accept another.
         example = request.range.from_
@@ -456,7 +456,7 @@ class HttpSource(
         records = batch.records
         selection.filter_batch(batch, own_start=values.get(OWN_START))
         if self._memory and self._memory.rewinds:
-            self._memory.rewinds.note_rows(records)
+            self._memory.rewinds.note_rows(records, batch.records)
         if self._memory and self._memory.parents:
             self._memory.parents.note_parent(values, batch.records, selection)
         batch.dropped = [*batch.dropped, *self._levels.dropped]

@@ -5,10 +5,11 @@ from typing import Any
 from msgspec import json
 from msgspec.structs import replace
 
+from collect_node._plugin.bookmarks import RESTORED_HINT
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node.plugin import Since
-from node.core.protocol.jobs import RESTORED_HINT, Job, TaskPast
+from node.core.protocol.jobs import Job, TaskPast
 from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_key, split_shard_key
 
 

@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import json, structs
 
 from collect_node._data import ordering
+from collect_node._plugin.bookmarks import RESTORED_HINT
 from collect_node._plugin.outcomes import DOUBT
 from collect_node.plugin import Range, ShardPlan
 from collect_node.schema.spec import Limits, RangeSpec
@@ -16,7 +17,6 @@ from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
     FAILED_TARGETS,
     PUBLISHED_STREAMS_HINT,
-    RESTORED_HINT,
     RETRIED_RUN_HINT,
     SOURCE_FAILED_HINT,
     Job,
@@ -709,7 +709,7 @@ def _build_task_job(
         job = _add_source_state(job, task, run)
     elif run.solo and spec.incremental is not None:  # see `collect_node._plugin.final_state`
         notes = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision)
-        job = structs.replace(job, notes=notes)
+        job = _add_restored_hint(structs.replace(job, notes=notes), task, run)
     if publishes:
         job = structs.replace(job, results=_sum_shard_results(task, run))
     if run.request.kind == "letters" and run.request.letters:
@@ -730,9 +730,13 @@ def _add_source_state(job: Job, task: LiveTask, run: LiveRun) -> Job:
     """Give a job that plans the state that the source has saved, or else the last run's final positions."""
     source_state = merge.merge_source_state(task.facts, run.generation, task.desired.cursor_revision)
     replaced = None if source_state else _find_replaced_positions(task, run)
+    return _add_restored_hint(structs.replace(job, notes=source_state, replaced=replaced), task, run)
+
+
+def _add_restored_hint(job: Job, task: LiveTask, run: LiveRun) -> Job:
     if job.cursor is not None and has_stopped_at_restore(task, run.generation):
-        job = structs.replace(job, hints={**job.hints, RESTORED_HINT: True})
-    return structs.replace(job, notes=source_state, replaced=replaced)
+        return structs.replace(job, hints={**job.hints, RESTORED_HINT: True})
+    return job
 
 
 def _sum_shard_results(task: LiveTask, run: LiveRun) -> ShardResults:

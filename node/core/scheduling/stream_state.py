@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node._plugin.final_state import read_final_state
+from node.core.protocol.streams import is_restore_fault
 from state import merge
 from state.entries import RunFacts, TaskFacts
 from state.facts import StreamState, make_publish_key, make_shard_key, split_shard_key
@@ -76,6 +77,10 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
     for planned in plan.streams:
         stream = replace(planned, copied=None)  # later plans are made from this one
         ended = run.ended.get(make_publish_key(stream.name))
+        only_shard = run.ended.get(make_shard_key(stream.name, "0"))
+        if only_shard and is_restore_fault(only_shard.fault):  # an API shows its restore only when it is read
+            stream = replace(stream, fault=only_shard.fault)
+
         # A stream with a status was skipped, missing or failed during planning, so the run has not written to its
         # sinks.
         state = StreamState(stream, name, attempted=[] if stream.status else [sink_run])
@@ -84,7 +89,6 @@ def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:
         if is_published:
             with_records = sink_run if stream.name in filled else ""
             cursor = ended.max_cursor if ended else None
-            only_shard = run.ended.get(make_shard_key(stream.name, "0"))
             notes = stream.source_state | read_final_state(only_shard and only_shard.position)
             state = StreamState(stream, name, cursor, notes, sink_run, with_records, [sink_run])
         yield state

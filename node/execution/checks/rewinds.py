@@ -18,9 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node._data import ordering
+from collect_node._plugin.bookmarks import RESTORED_HINT
 from collect_node._plugin.notices import REWIND, Notice, NoticeText, as_warning
 from collect_node._plugin.remedies import SetOption
-from node.core.protocol.jobs import RESTORED_HINT
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import SavedState

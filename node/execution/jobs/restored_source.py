@@ -21,12 +21,12 @@ from msgspec.structs import replace
 
 from collect_node._data import ordering
 from collect_node._data.values import to_json_value
+from collect_node._plugin.bookmarks import RESTORED_HINT
 from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.errors import RecordsRefused
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node._plugin.outdated import refuse_outdated_records
 from collect_node.plugin import Batch, Comparable, Schema, Source
-from node.core.protocol.jobs import RESTORED_HINT
 from node.execution.checks.rewinds import may_be_restored
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from collect_node._plugin.bookmarks import decode_bookmarks
+from collect_node._plugin.bookmarks import RESTORED_HINT, decode_bookmarks
 from collect_node._plugin.data import Bookmark
 from collect_node._plugin.faults import Fault
 from collect_node._plugin.final_state import read_final_state
@@ -19,7 +19,6 @@ from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
 from node.core.protocol.jobs import (
     ACCEPT_NEW_HINT,
     CHANGED_HINT,
-    RESTORED_HINT,
     RETRIED_RUN_HINT,
     FixedPlan,
     Job,

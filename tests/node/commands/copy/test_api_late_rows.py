@@ -15,33 +15,12 @@ from collect_node import Client
 from node.spec.toml import format_task_file
 from tests.node.commands.copy.conftest import locate_state, read_result
 from tests.node.commands.copy.sqlite_files import query_sqlite
-from tests.node.commands.copy.timed_api import Api, api, read_ids
+from tests.node.commands.copy.timed_api import SHAPES, Api, api, build_task, read_ids
 from tests.node.running import RunningNode, wait_until_ready
 
 __all__ = ["api"]
 pytestmark = [pytest.mark.slow, pytest.mark.core]
-SHAPES = ["plain", "endpoints", "targets"]
 MASK = {"plugin": "fields", "mask": {"pin": "redact"}}
-
-
-def build_task(api: Api, shape: str, mode: str) -> dict[str, Any]:
-    key = {"key": ["id"]} if mode == "upsert" else {}
-    request = {"url": api.url, "params": {"since": "{since}"}}
-    task: dict[str, Any] = {
-        "mode": "incremental",
-        "incremental": {"field": "at"},
-        "source": {"plugin": "http", **request},
-        "sink": {"plugin": "sqlite", "path": "out.db", "table": "t", "mode": mode, **key},
-    }
-    if shape == "endpoints":
-        task["source"] = {"plugin": "http", "url": api.url}
-        task["streams"] = {"t": {"source": request, "cursor": "at", "mode": mode, **key}}
-        task["sink"] = {"plugin": "sqlite", "path": "out.db", "table": "{stream}"}
-    if shape == "targets":
-        task["source"]["url"] = api.url + "/{target.id}"
-        Path("list.csv").write_text("id\na\n")
-        task["targets"] = {"source": {"plugin": "csv", "path": "list.csv"}}
-    return task
 
 
 def check_runs(api: Api, mode: str, run: Callable[[], int], path: str = "out.db") -> None:

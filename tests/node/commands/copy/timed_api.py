@@ -14,6 +14,9 @@ import pytest
 
 from tests.node.commands.copy.sqlite_files import query_sqlite
 
+SHAPES = ["plain", "endpoints", "targets"]
+"""The kinds of task for `build_task`. Each keeps its state in another place."""
+
 
 class Api(ThreadingHTTPServer):
     """Serves `rows`. It compares `since` and `until` as text, so it needs its own spelling. `skew`: of its clock."""
@@ -46,6 +49,26 @@ def api() -> Iterator[Api]:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
         server.shutdown()
+
+
+def build_task(api: Api, shape: str, mode: str, *, sends_cursor: bool = True) -> dict[str, Any]:
+    key = {"key": ["id"]} if mode == "upsert" else {}
+    request = {"url": api.url, "params": {"since": "{since}"} if sends_cursor else {}}
+    task: dict[str, Any] = {
+        "mode": "incremental",
+        "incremental": {"field": "at"},
+        "source": {"plugin": "http", **request},
+        "sink": {"plugin": "sqlite", "path": "out.db", "table": "t", "mode": mode, **key},
+    }
+    if shape == "endpoints":
+        task["source"] = {"plugin": "http", "url": api.url}
+        task["streams"] = {"t": {"source": request, "cursor": "at", "mode": mode, **key}}
+        task["sink"] = {"plugin": "sqlite", "path": "out.db", "table": "{stream}"}
+    if shape == "targets":
+        task["source"]["url"] = api.url + "/{target.id}"
+        Path("list.csv").write_text("id\na\n")
+        task["targets"] = {"source": {"plugin": "csv", "path": "list.csv"}}
+    return task
 
 
 def read_ids() -> list[int]:
