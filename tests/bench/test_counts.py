@@ -32,7 +32,6 @@ def test_a_task_takes_few_calls() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.core
 @pytest.mark.processes
 @pytest.mark.parametrize(("kind", "name"), [("plain", "a plain task"), ("document", "a document")])
 async def test_a_small_task_takes_few_calls_in_its_worker(kind: str, name: str) -> None:

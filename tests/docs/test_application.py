@@ -67,7 +67,6 @@ def test_the_other_routes_and_the_events(temporary_node, billing_url, monkeypatc
 
 
 @pytest.mark.slow
-@pytest.mark.core
 @pytest.mark.processes
 def test_the_application_passes_its_tests(tmp_path: Path) -> None:
     *application, test = read_blocks(PAGE, "python")

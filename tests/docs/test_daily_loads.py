@@ -16,7 +16,7 @@ from tests.scenarios.mesh import Mesh
 from tests.support.waiting import HANG_TIMEOUT
 
 __all__ = ["mysql"]
-pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PAGE = DOCS / "guides" / "daily-loads.md"
 

@@ -19,7 +19,7 @@ from tests.node.running import get_join_token, make_local_config, wait_until_rea
 from tests.support.node_apps import start_mesh
 from tests.support.waiting import HANG_TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = pytest.mark.slow
 
 T = TypeVar("T")
 

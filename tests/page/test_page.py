@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 HOSTILE_FILE_NAME = f"{XSS_PAYLOAD}.csv"
 
-pytestmark = [pytest.mark.core, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest.fixture(scope="module")
@@ -73,6 +73,7 @@ async def tab(node: RunningNode, browser: "Browser") -> AsyncIterator[BrowserTab
         assert signed_in.complaints == []
 
 
+@pytest.mark.core
 async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
     async with ClientSession(node.url) as http:
         for path in ("/", *(f"/page/{name}" for name in FILES)):
@@ -88,6 +89,7 @@ async def test_the_page_runs_no_code_but_its_own(node: RunningNode) -> None:
     assert "unsafe" not in SECURITY_HEADERS["Content-Security-Policy"]
 
 
+@pytest.mark.core
 async def test_a_file_of_the_page_is_compressed_and_sent_only_once(node: RunningNode) -> None:
     async with ClientSession(node.url) as http:
         async with http.get("/page/app.js", headers={"Accept-Encoding": "identity"}) as plain:
@@ -135,6 +137,7 @@ async def test_tasks_are_found_marked_paused_and_resumed(node: RunningNode, tab:
         assert (await client.get_task("hostile")).state == "scheduled"
 
 
+@pytest.mark.core
 @NEEDS_BROWSER
 async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: RunningNode, tab: BrowserTab) -> None:
     await tab.visit("#/tasks/aside/dead-letters")
@@ -157,6 +160,7 @@ async def test_a_record_that_was_set_aside_is_shown_as_text_and_corrected(node: 
     await tab.wait_for_text("succeeded")
 
 
+@pytest.mark.core
 @NEEDS_BROWSER
 async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: BrowserTab) -> None:
     """By the form, where a refusal leads to the field; then as text."""
@@ -195,6 +199,7 @@ async def test_a_task_is_submitted_by_form_and_as_text(node: RunningNode, tab: B
     assert [task.run and task.run.records.written for task in tasks] == [2, 2]
 
 
+@pytest.mark.core
 @NEEDS_BROWSER
 async def test_a_tenant_gets_no_refusal(node: RunningNode, tab: BrowserTab) -> None:
     assert await asyncio.to_thread(run_command, ["tenant", "create", "north", "--url", node.url]) == 0
@@ -209,6 +214,7 @@ async def test_a_tenant_gets_no_refusal(node: RunningNode, tab: BrowserTab) -> N
     await tab.wait_for_text("No alert is open")
 
 
+@pytest.mark.core
 @NEEDS_BROWSER
 async def test_signing_out_hides_the_views(tab: BrowserTab) -> None:
     await tab.click("Sign out")
@@ -217,6 +223,7 @@ async def test_signing_out_hides_the_views(tab: BrowserTab) -> None:
     tab.complaints.clear()  # the browser notes that the node then refuses the page
 
 
+@pytest.mark.core
 @NEEDS_BROWSER
 async def test_a_tenant_can_open_every_view_that_it_is_offered(node: RunningNode, browser: "Browser") -> None:
     async with (

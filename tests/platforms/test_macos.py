@@ -10,8 +10,6 @@ import pytest
 from tests.platforms import commands
 from tests.tools.wheel import clean_environment
 
-pytestmark = pytest.mark.core
-
 
 def run_as_macos(check: str, folder: Path) -> None:
     """The temporary folder is long, as on macOS."""
@@ -27,6 +25,5 @@ def run_as_macos(check: str, folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("check", ["copy", "python", "kill", "node"])
-@pytest.mark.core("node")
 def test_it_works_without_the_calls_of_linux(check: str, tmp_path: Path) -> None:
     run_as_macos(check, tmp_path)

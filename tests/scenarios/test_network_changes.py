@@ -73,7 +73,6 @@ async def wait_for_shared_network(mesh: NetMesh) -> None:
     await mesh.wait_until_ready()
 
 
-@pytest.mark.core
 async def test_a_node_follows_a_late_network_and_a_new_address(mesh: NetMesh) -> None:
     a, b = mesh.nodes
     await run_on_host(b, "ip address flush dev eth0")

@@ -23,7 +23,7 @@ from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, fetch_cluster, wait_for_
 from tests.support.command_line import run_cli
 from tests.support.outside_plugins import install_plugin
 
-pytestmark = [pytest.mark.processes, pytest.mark.core]
+pytestmark = pytest.mark.processes
 
 CODE = '''
 import pathlib, time
@@ -141,6 +141,7 @@ async def submit_to_steward(node: Node, spec: dict[str, Any]) -> Task:
         return await wait_for_end(node, (await wait_until(submit_once, "a task of this steward")).id)
 
 
+@pytest.mark.core
 async def test_a_submit_is_forwarded_with_its_key(mesh: Mesh) -> None:
     bare, old, _ = mesh.nodes
     key = {"Idempotency-Key": "once"}
@@ -180,6 +181,7 @@ async def test_mistakes_are_refused_by_the_node_that_knows_best(mesh: Mesh) -> N
     assert "int" in error or "number" in error
 
 
+@pytest.mark.core
 async def test_a_forwarded_request_has_the_rights_of_its_caller(mesh: Mesh) -> None:
     bare = mesh.nodes[0]
     async with bare.open_client() as admin:
@@ -208,6 +210,7 @@ async def test_a_forwarded_request_has_the_rights_of_its_caller(mesh: Mesh) -> N
     assert done[1]["changes"]["/source/patience"] == [None, 9]
 
 
+@pytest.mark.core
 async def test_a_mixed_bulk_submit_gives_the_same_tasks_through_every_node(mesh: Mesh) -> None:
     bare, _, new = mesh.nodes
     later = {"schedule": "2099-01-01T00:00:00Z"}
@@ -222,6 +225,7 @@ async def test_a_mixed_bulk_submit_gives_the_same_tasks_through_every_node(mesh:
     assert (await send(bare, "POST", "/v1/tasks:delete?batch=mixed")).body["told"] == 503
 
 
+@pytest.mark.core
 async def test_lines_that_need_different_nodes_do_not_block_the_others(mesh: Mesh) -> None:
     body = "\n".join(map(json.dumps, [build_task(plugin="zeta"), build_task(plugin="queue_api"), BUILT_IN]))
     result = (await send(mesh.nodes[1], "POST", "/v1/tasks/bulk", body, NDJSON)).body
@@ -230,6 +234,7 @@ async def test_lines_that_need_different_nodes_do_not_block_the_others(mesh: Mes
     assert "only other nodes have the source 'queue_api'" in rejected["problem"]["detail"]
 
 
+@pytest.mark.core
 async def test_an_import_is_checked_by_a_node_with_the_plugin(mesh: Mesh) -> None:
     bare = mesh.nodes[0]
     async with bare.open_client() as client:
@@ -243,6 +248,7 @@ async def test_an_import_is_checked_by_a_node_with_the_plugin(mesh: Mesh) -> Non
         assert imported.result == "imported"
 
 
+@pytest.mark.core
 async def test_a_steward_without_the_plugin_decides_as_one_with_it(mesh: Mesh) -> None:
     bare = mesh.nodes[0]
     task = await submit_to_steward(bare, build_task() | {"sink": {"plugin": "jsonl", "path": "out/NAME"}})
@@ -314,6 +320,7 @@ def test_the_commands_work_on_a_host_without_the_plugin(
     assert "acme" in run("plugins", "show", "acne", code=2)
 
 
+@pytest.mark.core
 async def test_the_doctor_names_the_versions_of_outside_plugins(mesh: Mesh) -> None:
     findings = (await send(mesh.nodes[0], "GET", "/v1/doctor")).body
     assert [(each["state"], each["what"]) for each in findings if each["check"] == "plugin versions"] == [
@@ -324,6 +331,7 @@ async def test_the_doctor_names_the_versions_of_outside_plugins(mesh: Mesh) -> N
     ]
 
 
+@pytest.mark.core
 async def test_a_node_that_freezes_in_a_request_creates_no_second_task(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, ("bare", "old", "new"))
     bare, old, new = mesh.nodes
@@ -362,6 +370,7 @@ async def test_a_node_that_freezes_in_a_request_creates_no_second_task(tmp_path:
         mesh.destroy_nodes(failed=True)
 
 
+@pytest.mark.core
 async def test_a_task_from_a_message_queue_is_forwarded(tmp_path: Path) -> None:
     mesh = Mesh(tmp_path, ("with",))
     (holder,) = mesh.nodes

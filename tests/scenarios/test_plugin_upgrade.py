@@ -105,7 +105,6 @@ class Upgrade:
             return await client.list_runs(TASK)
 
 
-@pytest.mark.core("long-run-SIGTERM")
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
 @pytest.mark.parametrize("has_long_run", [False, True], ids=["short-runs", "long-run"])
 async def test_no_run_fails_and_none_mixes_versions_silently(

@@ -19,7 +19,7 @@ from tests.scenarios.mesh import (
 )
 from tests.support.outside_plugins import install_plugin
 
-pytestmark = [pytest.mark.processes, pytest.mark.core]
+pytestmark = pytest.mark.processes
 
 SHARDS = 16
 CODE = """
@@ -78,6 +78,7 @@ def count_versions(mesh: Mesh, name: str) -> Counter[str]:
     return Counter(row["version"] for row in rows)
 
 
+@pytest.mark.core
 async def test_a_run_uses_the_newest_version_that_has_its_options(tmp_path: Path) -> None:
     async with build_mesh(tmp_path, a="1.9", b="1.10", c="1.10") as mesh:
         await wait_for_versions(mesh)

@@ -124,7 +124,6 @@ async def change_settings(node: Node, values: dict[str, object]) -> None:
         await client.change_settings(values)
 
 
-@pytest.mark.core
 async def test_each_region_keeps_a_share_of_the_rate_and_of_the_concurrency(tmp_path: Path) -> None:
     mesh = RegionMesh(tmp_path, {"e": "eu", "u": "us"}, takeover="1h")
     eu, us = mesh.nodes

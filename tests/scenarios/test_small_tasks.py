@@ -180,7 +180,6 @@ async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTask
     small_tasks.check_rows()
 
 
-@pytest.mark.core
 async def test_slow_and_retried_tasks_still_share_their_commits(small_tasks: SmallTasks) -> None:
     """A task that takes the steps of a large run leaves its position in the sink."""
     failed = set[str]()

@@ -45,7 +45,6 @@ async def test_a_node_without_an_extra_shows_the_task(tmp_path: Path, capsys: Ca
             assert "odd lacks web (selectolax)" in str(await client.request("GET", "/v1/doctor", object))
 
 
-@pytest.mark.core
 async def test_errors_name_the_blocked_host(tmp_path: Path, capsys: Capture, postgresql: str) -> None:
     firewall = Firewall(f"{postgresql}/postgres")
     async with firewall.serve() as url, build_mesh(tmp_path) as mesh, mesh.nodes[0].open_client() as client:

@@ -101,7 +101,6 @@ async def collect_change_warnings(node: Node, name: str) -> list[str]:
     return list(map(str, warnings))
 
 
-@pytest.mark.core
 @pytest.mark.root
 @needs_networks
 async def test_a_cut_is_reported_once_and_stays_in_the_history(tmp_path: Path) -> None:
@@ -280,7 +279,6 @@ async def test_a_task_does_not_offer_to_replace_the_rows_of_its_namesake_in_anot
         await wait_for_rows(eu, mesh.root, 4)
 
 
-@pytest.mark.core
 async def test_a_stopped_region_is_reported_once_and_a_drained_one_is_not(tmp_path: Path) -> None:
     async with make_local_mesh(tmp_path, "eu", "us", "ap") as mesh:
         eu, us, ap = mesh.nodes

@@ -56,7 +56,7 @@ async def test_an_alert_is_acknowledged_and_muted(watcher: MeshWatcher) -> None:
 async def test_only_the_tasks_of_the_selected_cause_are_retried(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as shop:
         watcher = MeshWatcher(shop.client, lambda: 100.0)
-        ui = await select_row(watcher, "failures", "404")
+        ui = await select_row(watcher, "failures", "404 Not Found")
         opened = await press_keys(watcher, ui, "enter")
         names = list_work_names(watcher.snapshot, opened)
         assert sorted(name.partition("/")[2] for name in names) == ["gone/1", "gone/2"]

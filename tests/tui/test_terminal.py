@@ -19,7 +19,6 @@ from tests.support.waiting import HANG_TIMEOUT, block_until
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.core,
     pytest.mark.processes,
     pytest.mark.skipif(shutil.which("tmux") is None, reason="tmux is not installed"),
 ]

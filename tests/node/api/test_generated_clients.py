@@ -15,7 +15,7 @@ from collect_node import Client
 from tests.node.running import RunningNode
 from tests.support.servers import ROOT, find_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = pytest.mark.slow
 
 PROGRAMS = Path(__file__).with_name("generated_clients")
 PYTHON_TOOLS = ROOT / ".venv-openapi" / "bin"

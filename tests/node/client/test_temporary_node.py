@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.user_projects import run_pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CONFTEST = """
 from collect_node.client.testing import TemporaryNode
@@ -74,11 +74,13 @@ def test_each_test_gets_a_private_node(tmp_path: Path) -> None:
     assert list((tmp_path / "home").iterdir()) == []
 
 
+@pytest.mark.core
 def test_a_test_without_the_fixture_starts_no_node(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, {"conftest.py": CONFTEST, "test_own.py": WITHOUT_NODE})
     assert output.splitlines()[-1].startswith("1 passed in"), output
 
 
+@pytest.mark.core
 def test_a_project_without_the_plugin_loads_nothing_of_the_package(tmp_path: Path) -> None:
     test = "import sys\ndef test_modules(): assert 'collect_node' not in sys.modules"
     output = run_pytest(tmp_path, {"test_own.py": test})

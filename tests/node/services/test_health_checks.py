@@ -19,7 +19,7 @@ from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = pytest.mark.slow
 
 SETTINGS = {"network.allow": "127.0.0.0/8", "resources.concurrency": "8"}
 GOOD = range(20)
@@ -137,6 +137,7 @@ async def test_other_sources_are_checked_too(shop: Shop, client: AsyncClient, ki
     assert shop.checks
 
 
+@pytest.mark.core
 async def test_a_broken_endpoint_waits_while_a_healthy_one_goes_on(shop: Shop, client: AsyncClient) -> None:
     await submit_batch(client, "reviews", shop.build_sources("reviews", range(10)))
     await wait_for_states(client, "reviews")
@@ -152,6 +153,7 @@ async def test_a_broken_endpoint_waits_while_a_healthy_one_goes_on(shop: Shop, c
     assert await wait_for_states(client, "reviews") == {"succeeded": 60}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("options", "attempts"), [({"method": "POST", "next": ""}, 2), ({"next": ""}, 1)])
 async def test_a_post_or_a_single_attempt_is_never_repeated(
     shop: Shop, client: AsyncClient, options: dict[str, Any], attempts: int

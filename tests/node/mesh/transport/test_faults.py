@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.waiting import HANG_TIMEOUT
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = pytest.mark.slow
 ISOLATED = ("unshare", "--net", "--mount", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 
 
@@ -17,11 +17,13 @@ def run_fault(name, *prefix):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.core
 @pytest.mark.root
 def test_a_silent_name_server_delays_no_message_to_other_nodes():
     run_fault("silence_name_server", *ISOLATED)
 
 
+@pytest.mark.core
 @pytest.mark.root
 def test_the_connection_to_a_host_that_has_vanished_is_replaced():
     run_fault("lose_host", *ISOLATED)

@@ -15,7 +15,7 @@ from node.commands.cli.app import run_command
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 
-pytestmark = [pytest.mark.core, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 DISCARD = {"plugin": "discard"}
 WINDOW = 1.0
 """Seconds over which requests are counted."""
@@ -94,6 +94,7 @@ async def test_the_server_sees_a_new_limit_and_its_removal(
     assert all(earlier < later for earlier, later in itertools.pairwise(api.pages)), "the job was not restarted"
 
 
+@pytest.mark.core
 async def test_the_rate_that_a_key_takes_from_its_task_can_be_raised(client: AsyncClient) -> None:
     api = EndlessApi()
     async with RawTestServer(api.answer) as server:
