@@ -142,7 +142,11 @@ async def test_no_run_fails_and_none_mixes_versions_silently(
     assert versions[max(versions)] == {NEW}
 
     mixed_runs = [run for run, used in versions.items() if len(used) > 1]
-    assert mixed_runs == long_runs
+    if stop_signal == signal.SIGKILL:  # a job that was sent to the killed node may reach its new version
+        assert set(mixed_runs) >= set(long_runs)
+    else:
+        assert mixed_runs == long_runs
+
     warnings = {run.id: run.warnings for run in runs}
     assert versions.keys() <= warnings.keys()
     for run_id in mixed_runs:
