@@ -149,6 +149,36 @@ async def test_an_empty_table_of_a_site_gets_a_table_in_the_sink(mesh: SiteMesh)
     assert read_sqlite(file) == []
 
 
+@pytest.mark.core
+async def test_a_restored_till_overwrites_no_sale(mesh: SiteMesh) -> None:
+    site = mesh.sites[0]
+    file = mesh.main.root / "restored.db"
+    till = site.root / "till.db"
+    source = create_table([site], "restored")
+    run_sql(till, "ALTER TABLE restored ADD note TEXT DEFAULT 'old'")
+    run_sql(till, "INSERT INTO restored (id) VALUES (1), (2), (3)")
+    sink = {"plugin": "sqlite", "path": file.name, "table": "t", "mode": "upsert", "key": ["id"]}
+    spec = {"name": "restored", "sites": {"city": site.name}, "source": source, "sink": sink}
+    await mesh.client.submit(spec | INCREMENTAL)
+    await wait_for_run(site, "restored")
+
+    # To delete the newest row stops nothing.
+    run_sql(till, "DELETE FROM restored WHERE id = 3")
+    assert "went back" in str((await run_at_site(site, "restored")).run)
+    run_sql(till, "INSERT INTO restored (id) VALUES (4)")
+    task = await run_at_site(site, "restored")
+    assert (task.state, task.run and task.run.warnings) == ("succeeded", [])
+    await wait_for_rows(mesh, lambda: read_sqlite(file), [(site.name, number) for number in (1, 2, 3, 4)])
+
+    run_sql(till, "DELETE FROM restored WHERE id > 1")
+    assert (await run_at_site(site, "restored")).state == "succeeded"
+    for number in (2, 5):
+        run_sql(till, "INSERT INTO restored VALUES (?, 'new')", number)
+        assert "seems to be restored" in str((await run_at_site(site, "restored")).last_error)
+    await mesh.wait_for_report(site.name, "restored", lambda at: "seems to be restored" in (at.error or ""))
+    assert run_sql(file, "SELECT DISTINCT note FROM t") == [("old",)]
+
+
 @pytest.mark.campaign
 async def test_a_range_without_gaps_is_published(mesh: SiteMesh) -> None:
     site, file = mesh.sites[0], mesh.main.root / "range.db"

@@ -160,7 +160,7 @@ async def test_three_containers_survive_a_kill_and_a_new_image() -> None:
         )
         for name in URLS:
             container = f"{PROJECT}_{name}_1"
-            assert await run_shell_async(f"podman stop {container} >&2; podman wait {container}") == "0"
+            assert await run_shell_async(f"{COMPOSE} stop {name} >&2; podman wait {container}") == "0"
             await run_shell_async(f"podman rm {container}; {COMPOSE} up --detach --no-build --no-recreate {name}")
             assert await run_shell_async(f"podman exec {container} printenv RELEASE") == "2"
             await whole()

@@ -1,7 +1,8 @@
 """Decides whether a source went back: it has rows, and its highest cursor value is below the task's cursor.
 
 That happens when its newest row is deleted, and when it is restored from a backup. A database then goes on from its
-highest value, unless `jobs.restored_source` stops it. It gets no warning, but `on_delete` waits.
+highest value, unless `jobs.restored_source` stops it. `on_delete` waits. It gets a warning only at a site, which cannot
+compare it with the copy.
 
 Any other source would miss its new rows below the cursor, so it gets a warning that the user can dismiss. The warning
 ends when the source reaches the cursor again, unless a run has seen it rise below the cursor, and has missed rows.
@@ -25,6 +26,7 @@ from node.execution.checks.subjects import PlannedRun
 from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import SavedState
 from node.execution.pipeline.provenance import ALL_REWINDS, build_dismissal_id, is_below, list_dismissed
+from plugins.shared.reading.overlap import is_counter
 
 STATE_KEY = "\nrewind"
 """The key in the source state for the stored `Rewind`."""
@@ -65,7 +67,16 @@ def check_planned_rewind(run: PlannedRun) -> None:
 
 def may_be_restored(info: JobInfo, highest: Any) -> bool:
     """Check whether `jobs.restored_source` must look at the source, whose highest cursor value is `highest`."""
-    return RESTORED_HINT in info.job.hints or _has_newly_gone_back(info, highest)
+    has_moved = _has_newly_gone_back(info, highest) or find_start_of_rise(info, highest) is not None
+    return has_moved or RESTORED_HINT in info.job.hints
+
+
+def find_start_of_rise(info: JobInfo, highest: Any) -> Any:
+    """Return the value below the cursor from which a counter has risen to `highest` since the last run; else None."""
+    last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
+    if last is None or not last.is_mended or last.cursor != info.job.cursor:
+        return None
+    return last.highest if is_counter(last.cursor) and is_below(last.highest, highest) else None
 
 
 def _has_newly_gone_back(info: JobInfo, highest: Any) -> bool:
@@ -108,7 +119,7 @@ def check_rewind(info: JobInfo, highest: Any, report: Callable[[NoticeText], Non
         name = _name_warning(rewind, info.stream_name)
         if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(info)}:
             rewind = replace(rewind, dismissed=name)
-        elif rewind.has_missed or not rewind.is_mended:
+        elif rewind.has_missed or not rewind.is_mended or info.writes_to_buffer:
             report(_format_warning(info, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 

@@ -8,6 +8,10 @@ only the copy still has what the source has lost. So the plan first looks for tw
 - Its newest row has the key and the cursor value of another row in the copy, because an id was given out again. Only
   that row is compared, since the others may have been edited in a way that a cursor cannot see.
 
+A run that comes right after the restore finds neither, and goes on. So later runs also look at the rows that a counter
+has since got below the cursor. They are a sign if the copy has other rows with their keys. If the copy cannot be read,
+it is enough that they would overwrite such rows.
+
 The signs vanish once new rows have passed the cursor, but the rows below it are still not copied. So the stop lasts,
 unless the source again has the rows of the copy at the cursor, as a replica does that has caught up.
 """
@@ -27,7 +31,7 @@ from collect_node._plugin.errors import RecordsRefused
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node._plugin.outdated import refuse_outdated_records
 from collect_node.plugin import Batch, Comparable, Schema, Source
-from node.execution.checks.rewinds import may_be_restored
+from node.execution.checks.rewinds import find_start_of_rise, may_be_restored
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.earlier_rows import EarlierRows
@@ -37,33 +41,70 @@ from plugins.catalog.capabilities import require_capability
 from plugins.shared.tables.scopes import add_scope_to_key
 
 MAX_COMPARED_ROWS = 50_000
+MAX_RETURNED_ROWS = 20
+"""How many of the rows that have come below the cursor are compared, one by one."""
+REUSED_IDS = "its highest value has fallen below the cursor, and its new rows there have the keys of earlier ones"
 PASSED_CURSOR = "an earlier run has found it below the cursor, and the rows that it has got there are not copied"
 
 
 async def refuse_restored_source(plugins: JobPlugins, source: Source) -> None:
     """Compare the source that has just planned a stream with the first sink that can be read. Raises Doubt."""
     info = plugins.info
-    highest = source.highest_cursor
-    if not (source.deduplicates_overlap and may_be_restored(info, highest)):
+    if not (source.deduplicates_overlap and may_be_restored(info, source.highest_cursor)):
         return
     if {ALL_REWINDS, RESTORED_SOURCE.kind}.intersection(list_dismissed(info)):
         return
 
-    has_passed_cursor = RESTORED_HINT in info.job.hints and not is_below(highest, info.job.cursor)
-    sign = PASSED_CURSOR if has_passed_cursor else ""
-    index = next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
-    if index is not None and (key := await _find_key(info, source, index)):
-        async with plugins.open_sink(index) as sink:
-            comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
-            if not has_passed_cursor:
-                sign = await comparison.find_sign(highest)
-            elif await comparison.has_same_rows_at_cursor():
-                sign = ""
-
+    sign = await _find_sign(plugins, source)
     if sign:
         remedy = ("save the rows that only the copy has. To take those of the source, ", info.suggest_reload())
         problem = f"the source seems to be restored from a backup: {sign}"
         plugins.notices.report(replace(RESTORED_SOURCE, table=info.stream_name).attach(problem, remedy))
+
+
+async def _find_sign(plugins: JobPlugins, source: Source) -> str:
+    """Describe a sign of a restore, or return "" if there is none."""
+    info = plugins.info
+    highest = source.highest_cursor
+    has_passed_cursor = RESTORED_HINT in info.job.hints and not is_below(highest, info.job.cursor)
+    lowest = find_start_of_rise(info, highest)
+    returned = None if has_passed_cursor or lowest is None else await _read_returned_rows(plugins, lowest)
+
+    index = next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
+    if index is None or not (key := await _find_key(info, source, index)):
+        if returned and await _upserts_by_cursor(info, source):
+            return REUSED_IDS
+        return PASSED_CURSOR if has_passed_cursor else ""
+
+    async with plugins.open_sink(index) as sink:
+        comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
+        if has_passed_cursor:
+            return "" if await comparison.has_same_rows_at_cursor() else PASSED_CURSOR
+        if lowest is None:
+            return await comparison.find_sign(highest)
+        return REUSED_IDS if returned and await comparison.has_only_other_rows(returned) else ""
+
+
+async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> Batch | None:
+    """Return a few rows whose values are above `lowest`, but not above the cursor; None if there are none."""
+    since = plugins.build_request().since
+    assert since is not None
+    has_risen = ordering.build_cursor_filter(lowest)
+    is_above = ordering.build_cursor_filter(plugins.info.job.cursor)
+    async with contextlib.aclosing(EarlierRows(plugins).read_batches(replace(since, value=lowest))) as batches:
+        async for batch in batches:
+            pairs = ((row, ordering.get_field(row, since.field)) for row in batch.records)
+            if rows := [row for row, value in pairs if has_risen(value) and not is_above(value)]:
+                return replace(batch, records=rows[:MAX_RETURNED_ROWS])
+    return None
+
+
+async def _upserts_by_cursor(info: JobInfo, source: Source) -> bool:
+    """Check whether a sink upserts by a key that includes the cursor field."""
+    for index, table in enumerate(info.spec.sink):
+        if table.get("mode") == "upsert" and info.trace_cursor_field() in await _find_key(info, source, index):
+            return True
+    return False
 
 
 async def _find_key(info: JobInfo, source: Source, sink_index: int) -> Sequence[str]:
@@ -101,6 +142,14 @@ class _CopyComparison:
                 if count >= MAX_COMPARED_ROWS:
                     break
         return ""
+
+    async def has_only_other_rows(self, batch: Batch) -> bool:
+        """Check whether the copy has other values for one of the rows, and the same for none.
+
+        A replica that catches up brings the same rows, though some may have been edited since they were copied.
+        """
+        results = {await self._compare_rows(replace(batch, records=[row])) for row in batch.records}
+        return "other" in results and "same" not in results
 
     async def has_same_rows_at_cursor(self) -> bool:
         """Check whether the source has rows with the value of the cursor, and the copy has them too."""

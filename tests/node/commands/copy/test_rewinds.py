@@ -52,6 +52,39 @@ def test_an_id_that_is_given_out_again_stops_the_copy(sink):
     assert read_copy(sink) == [(1, "a"), (2, "lost"), (3, "lost")]
 
 
+@pytest.mark.core("all-*")
+@pytest.mark.parametrize("newest", [2, 4], ids=["below the cursor", "past the cursor"])
+@pytest.mark.parametrize("tables", [(), ("--table", "t")], ids=["all", "one"])
+def test_ids_that_are_given_out_again_after_a_run_stop_the_copy(tables, newest):
+    command = ("a.db", "b.db", *tables, "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
+    read_result(*command)
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1")
+    read_result(*command)
+
+    for number in range(2, newest + 1):
+        query_sqlite(SOURCE, f"INSERT INTO t VALUES ({number}, 0, 'new')")
+    for _ in range(2):
+        assert "seems to be restored" in read_error(*command)[1]
+    assert read_copy() == [(1, "a"), (2, "lost"), (3, "lost")]
+
+    read_result(*command, "--reload")
+    assert (read_result(*command).warnings, read_copy()[1]) == ([], (2, "new"))
+
+
+@pytest.mark.core
+def test_a_replica_that_catches_up_in_steps_stops_nothing():
+    command = ("a.db", "b.db", "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'b'), (3, 0, 'c'), (4, 0, 'd')")
+    read_result(*command)
+
+    inserts = ("(2, 0, 'edited'), (3, 0, 'c')", "(4, 0, 'd'), (5, 0, 'e')")
+    for change in ("DELETE FROM t WHERE id > 1", *(f"INSERT INTO t VALUES {rows}" for rows in inserts)):
+        query_sqlite(SOURCE, change)
+        assert read_result(*command).warnings == []
+    assert read_copy()[2:] == [(3, "c"), (4, "d"), (5, "e")]
+
+
 @pytest.mark.core
 def test_an_older_version_stops_the_copy_until_it_is_reloaded():
     command = ("a.db", "b.db", "--incremental", "at")
