@@ -98,6 +98,8 @@ def _merge_states(older: StreamState, newer: StreamState) -> StreamState:
     """Combine two states of one generation of a stream. A new reload discards the older cursor and source state."""
     if newer.plan.reload > older.plan.reload:
         older = replace(older, cursor=None, source_state={})
+    elif is_restore_fault(older.plan.fault) and not newer.published:  # another failure does not end that stop
+        newer = replace(newer, plan=replace(newer.plan, fault=older.plan.fault))
     cursors = older.cursor, newer.cursor
     last_position = older.cursor if newer.cursor is None else newer.cursor  # positions have no order
     published = max(older.published, newer.published)

@@ -33,6 +33,7 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         tables: Each table that it may have written -> its `StreamPlan.label`.
         moves, moved_ms: How often it has made its shard move to another host in that run, and when it last has.
         has_given_up: That run has no attempt left for it.
+        restored_tables: The tables that have stopped at a restored source, and have not been published since.
 
     Only with `targets.version`:
         stamp: The `ListedTarget.stamp` of its last attempt.
@@ -54,6 +55,7 @@ class TargetStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     moves: int = 0
     moved_ms: int = 0
     has_given_up: bool = False
+    restored_tables: tuple[str, ...] = ()
     stamp: int = 0
     is_gone: bool = False
     filled_tables: tuple[str, ...] = ()

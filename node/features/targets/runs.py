@@ -31,6 +31,7 @@ from node.core.protocol.jobs import (
     explain_unusable_run,
     hash_position,
 )
+from node.core.protocol.streams import is_restore_fault
 from node.core.scheduling.retries import is_outage
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
@@ -178,7 +179,7 @@ class TargetRun:
                 if await self._run_tables(may_continue=not self.status.fault or is_outage(self.status.fault.code)):
                     await self._run_tables(may_continue=False)
         except _JobEnded as ended:
-            self.failures.append(ended.report)
+            self._record_failure("", ended.report)
         except Exception as error:  # noqa: BLE001 -- the other targets continue
             self.failures.append(build_failure_report(error, NO_STEP, self._task))
         finally:
@@ -226,6 +227,8 @@ class TargetRun:
 
     def _record_failure(self, name: str, report: JobReport) -> None:
         self.failures.append(replace(report, error=f"table {name}: {report.error}") if name else report)
+        if is_restore_fault(report.fault) and name not in self.status.restored_tables:
+            self.status = replace(self.status, restored_tables=(*self.status.restored_tables, name))
 
     def _record_table(self, plugins: JobPlugins, state: TargetTableState) -> None:
         status = self.status
@@ -236,7 +239,9 @@ class TargetRun:
         if is_shown and not hides_cursor(plugins.info.task_spec, stream.name):
             cursors[stream.name] = cursor
         tables = status.tables | {stream.name: stream.label}
-        self.status = replace(status, rows=status.rows + state.rows, cursors=cursors, tables=tables)
+        restored = tuple(name for name in status.restored_tables if name != stream.name)
+        rows = status.rows + state.rows
+        self.status = replace(status, rows=rows, cursors=cursors, tables=tables, restored_tables=restored)
         if self._changed_ms and (state.rows or stream.mode == "full"):
             others = [name for name in status.filled_tables if name != stream.name]
             self.status = replace(self.status, filled_tables=(*others, stream.name) if state.rows else tuple(others))

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from collect_node._plugin.bookmarks import RESTORED_HINT, decode_bookmarks
 from collect_node._plugin.data import Bookmark
-from collect_node._plugin.faults import Fault
 from collect_node._plugin.final_state import read_final_state
 from collect_node._plugin.notices import as_warning
 from collect_node._plugin.runs import build_superseded_error
@@ -24,7 +23,7 @@ from node.core.protocol.jobs import (
     Job,
     JobKind,
 )
-from node.core.protocol.streams import is_restore_fault, narrow_job
+from node.core.protocol.streams import narrow_job
 from node.execution.checks.rewinds import may_be_restored
 from node.execution.checks.shared_names import bind_sampled_names
 from node.execution.host.job_info import JobInfo
@@ -108,7 +107,7 @@ class TablePlanner(planning.RunPlanner):
         self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
         self._server = ServerIdentity()
         self._known: dict[str, str] = {}
-        self._last_fault: Fault | None = None
+        self._restored_tables: tuple[str, ...] = ()
         self._may_continue = may_continue
         self._accepts_new = ACCEPT_NEW_HINT in task.job.hints
         changed_ms = plugins.info.job.hints.get(CHANGED_HINT)
@@ -122,7 +121,7 @@ class TablePlanner(planning.RunPlanner):
     async def plan_tables(self, status: TargetStatus) -> None:
         """Plan each table of the target. The user is told if a table of its earlier runs is gone."""
         known = self._known = status.tables
-        self._last_fault = status.fault
+        self._restored_tables = status.restored_tables
         async with self._plugins.open_source() as source:
             if isinstance(source, IdentifiesServer) and self._spec.mode == "incremental":
                 self._server = await source.identify_server()
@@ -234,8 +233,7 @@ class TablePlanner(planning.RunPlanner):
                 return
 
         job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
-        fault = self._last_fault
-        if fault and is_restore_fault(fault) and fault.table == stream.name and job.cursor is not None:
+        if stream.name in self._restored_tables and job.cursor is not None:
             job = replace(job, hints={**job.hints, RESTORED_HINT: True})
         plugins = self._plugins.derive_plugins(job)
         if not stream.name:

@@ -6,7 +6,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from tests.node.commands.copy.conftest import read_error, read_result
+from tests.node.commands.copy.conftest import read_error, read_result, run_copy
 from tests.plugins.databases import query_sqlite
 
 pytestmark = pytest.mark.slow
@@ -135,6 +135,26 @@ def test_the_stop_lasts_when_the_source_passes_the_cursor(tables):
 
     read_result(*command, "--reload")
     assert (read_result(*command).warnings, read_copy()) == ([], [(1, "a"), (2, "new"), (3, "new"), (4, "new")])
+
+
+@pytest.mark.core("*-one")
+@pytest.mark.parametrize("tables", [(), ("--table", "t")], ids=["all", "one"])
+@pytest.mark.parametrize("has_targets", [False, True], ids=["plain", "targets"])
+def test_the_stop_outlasts_another_failure(tables, has_targets):
+    Path("list.csv").write_text("id\na\n")
+    source = ("{target.id}.db", "b.db", "--targets", "list.csv") if has_targets else ("a.db", "b.db")
+    command = (*source, *tables, "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
+    query_sqlite(SOURCE, "CREATE TABLE other (id integer PRIMARY KEY)")
+    read_result(*command)
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1; INSERT INTO t VALUES (2, 0, 'new')")
+    assert "seems to be restored" in run_copy(*command).stderr
+
+    query_sqlite(SOURCE, "ALTER TABLE t RENAME id TO number")
+    assert "seems to be restored" not in run_copy(*command).stderr
+    query_sqlite(SOURCE, "ALTER TABLE t RENAME number TO id; INSERT INTO t VALUES (3, 0, 'new'), (4, 0, 'new')")
+    assert "an earlier run has found it below the cursor" in run_copy(*command).stderr
+    assert read_copy() == [(1, "a"), (2, "lost"), (3, "lost")]
 
 
 @pytest.mark.core
