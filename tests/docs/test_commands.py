@@ -73,6 +73,7 @@ PREREQUISITES = {
     "alert test": ["config set alerts.receivers.ops '{url = \"https://chat.example.org\"}'"],
     "alert normal": ["submit unusual.toml --wait"],
     "diff orders --repair": ["submit table.toml --wait"],
+    "diff SOURCE SINK": ["copy shop.db shop-copy.db"],
     "diff .*--targets": ["copy 'shops/{target.id}.db' all.db --targets shops.csv"],
     "cluster verify": ["task delete table --yes", "task delete daily --yes"],  # it cannot check a table
     "run orders --due": ["submit daily.toml"],
@@ -97,6 +98,7 @@ LOCAL_REPLACEMENTS = {
     "move orders": "move moving",
     "run orders --due": "run daily --due",
     "diff orders --repair": "diff table --repair",
+    "diff SOURCE SINK": "diff shop.db shop-copy.db",
     "alert normal orders": "alert normal unusual",
     "rollback 41": "rollback 1",
     r"\bNODE\b|(?<=--name )b\b": "berlin",

@@ -480,9 +480,11 @@ async def test_slow_bodies_do_not_stop_the_others(company: Company) -> None:
     url, size = URL(site.caller.url), MAX_SESSION_BYTES
     lines = [f"POST {DELIVERY_PATH}?task={company.tasks['sales']} HTTP/1.1", "Host: main", f"Content-Length: {size}"]
     head = "\r\n".join([*lines, *map(": ".join, site.headers.items()), "", ""]).encode()
+    writers = []  # a writer that is freed closes its connection
     with contextlib.ExitStack() as stack:
         for _ in range(70):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=site.caller.context)
+            writers.append(writer)
             stack.callback(writer.transport.abort)
             writer.write(head + bytes(size - 1))
             with contextlib.suppress(OSError):
