@@ -30,6 +30,8 @@ from plugins.shared.reading.overlap import is_counter
 
 STATE_KEY = "\nrewind"
 """The key in the source state for the stored `Rewind`."""
+EMPTY_KEY = "\nempty"
+"""The key for the value of a counter at which the last run has found no rows at all."""
 GAPS_KEY = "\ngaps"
 MAX_GAPS = 5
 """The number of warnings about missed data that are kept. A task behind its source's retention adds one in each run."""
@@ -58,6 +60,7 @@ def check_planned_rewind(run: PlannedRun) -> None:
     run.state.update(check_rewind(run.plugins.info, run.source.highest_cursor, run.notices.report))
 
     info = run.plugins.info
+    run.state.update(_note_empty_source(info, run.source.highest_cursor))
     run.plugins.source_findings.highest = run.source.highest_cursor
     rewind = msgspec.convert((info.job.notes | run.state).get(STATE_KEY), Rewind | None)
     if rewind is not None:
@@ -65,10 +68,22 @@ def check_planned_rewind(run: PlannedRun) -> None:
         run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
 
 
+def _note_empty_source(info: JobInfo, highest: Any) -> dict[str, Any]:
+    is_empty = highest is None and info.source_class.deduplicates_overlap and is_counter(info.job.cursor)
+    cursor = info.job.cursor if is_empty else None
+    return {} if cursor == info.job.notes.get(EMPTY_KEY) else {EMPTY_KEY: cursor}
+
+
+def is_refilled(info: JobInfo, highest: Any) -> bool:
+    """Check whether a source with a counter has rows again, after the last run has found none."""
+    cursor = info.job.cursor
+    return highest is not None and cursor is not None and info.job.notes.get(EMPTY_KEY) == cursor
+
+
 def may_be_restored(info: JobInfo, highest: Any) -> bool:
     """Check whether `jobs.restored_source` must look at the source, whose highest cursor value is `highest`."""
     has_moved = _has_newly_gone_back(info, highest) or find_start_of_rise(info, highest) is not None
-    return has_moved or RESTORED_HINT in info.job.hints
+    return has_moved or is_refilled(info, highest) or RESTORED_HINT in info.job.hints
 
 
 def find_start_of_rise(info: JobInfo, highest: Any) -> Any:

@@ -10,7 +10,7 @@ only the copy still has what the source has lost. So the plan first looks for tw
 
 A run that comes right after the restore finds neither, and goes on. So later runs also look at the rows that a counter
 has since got below the cursor. They are a sign if the copy has other rows with their keys. If the copy cannot be read,
-it is enough that they would overwrite such rows.
+it is enough that they might overwrite such rows, or be taken for them.
 
 The signs vanish once new rows have passed the cursor, but the rows below it are still not copied. So the stop lasts,
 unless the source again has the rows of the copy at the cursor, as a replica does that has caught up.
@@ -31,7 +31,7 @@ from collect_node._plugin.errors import RecordsRefused
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node._plugin.outdated import refuse_outdated_records
 from collect_node.plugin import Batch, Comparable, Schema, Source
-from node.execution.checks.rewinds import find_start_of_rise, may_be_restored
+from node.execution.checks.rewinds import find_start_of_rise, is_refilled, may_be_restored
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.earlier_rows import EarlierRows
@@ -72,7 +72,7 @@ async def _find_sign(plugins: JobPlugins, source: Source) -> str:
 
     index = next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
     if index is None or not (key := await _find_key(info, source, index)):
-        if returned and await _upserts_by_cursor(info, source):
+        if returned and await _may_confuse_rows(info, source):
             return REUSED_IDS
         return PASSED_CURSOR if has_passed_cursor else ""
 
@@ -80,29 +80,32 @@ async def _find_sign(plugins: JobPlugins, source: Source) -> str:
         comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
         if has_passed_cursor:
             return "" if await comparison.has_same_rows_at_cursor() else PASSED_CURSOR
-        if lowest is None:
-            return await comparison.find_sign(highest)
-        return REUSED_IDS if returned and await comparison.has_only_other_rows(returned) else ""
+        if returned is None and is_refilled(info, highest):  # without a comparison, a rebuilt table would stop
+            returned = await _read_returned_rows(plugins, None)
+        if returned and await comparison.has_only_other_rows(returned):
+            return REUSED_IDS
+        return await comparison.find_sign(highest) if lowest is None and is_below(highest, info.job.cursor) else ""
 
 
 async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> Batch | None:
-    """Return a few rows whose values are above `lowest`, but not above the cursor; None if there are none."""
+    """Return a few rows above `lowest`, if that is set, and not above the cursor; None if there are none."""
     since = plugins.build_request().since
     assert since is not None
-    has_risen = ordering.build_cursor_filter(lowest)
+    since = replace(since, value=since.start if lowest is None else lowest)
     is_above = ordering.build_cursor_filter(plugins.info.job.cursor)
-    async with contextlib.aclosing(EarlierRows(plugins).read_batches(replace(since, value=lowest))) as batches:
+    async with contextlib.aclosing(EarlierRows(plugins).read_batches(since)) as batches:
         async for batch in batches:
             pairs = ((row, ordering.get_field(row, since.field)) for row in batch.records)
-            if rows := [row for row, value in pairs if has_risen(value) and not is_above(value)]:
+            risen = ((row, value) for row, value in pairs if lowest is None or is_below(lowest, value))
+            if rows := [row for row, value in risen if value is not None and not is_above(value)]:
                 return replace(batch, records=rows[:MAX_RETURNED_ROWS])
     return None
 
 
-async def _upserts_by_cursor(info: JobInfo, source: Source) -> bool:
-    """Check whether a sink upserts by a key that includes the cursor field."""
+async def _may_confuse_rows(info: JobInfo, source: Source) -> bool:
+    """Check whether a sink appends, or upserts by a key that includes the cursor field."""
     for index, table in enumerate(info.spec.sink):
-        if table.get("mode") == "upsert" and info.trace_cursor_field() in await _find_key(info, source, index):
+        if table.get("mode") != "upsert" or info.trace_cursor_field() in await _find_key(info, source, index):
             return True
     return False
 

@@ -53,13 +53,14 @@ def test_an_id_that_is_given_out_again_stops_the_copy(sink):
 
 
 @pytest.mark.core("all-*")
+@pytest.mark.parametrize("is_emptied", [False, True], ids=["restored", "emptied"])
 @pytest.mark.parametrize("newest", [2, 4], ids=["below the cursor", "past the cursor"])
 @pytest.mark.parametrize("tables", [(), ("--table", "t")], ids=["all", "one"])
-def test_ids_that_are_given_out_again_after_a_run_stop_the_copy(tables, newest):
+def test_ids_that_are_given_out_again_after_a_run_stop_the_copy(tables, newest, is_emptied):
     command = ("a.db", "b.db", *tables, "--incremental", "id")
     create_source("(1, 0, 'a'), (2, 0, 'lost'), (3, 0, 'lost')")
     read_result(*command)
-    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1")
+    query_sqlite(SOURCE, "DELETE FROM t" if is_emptied else "DELETE FROM t WHERE id > 1")
     read_result(*command)
 
     for number in range(2, newest + 1):
@@ -73,6 +74,31 @@ def test_ids_that_are_given_out_again_after_a_run_stop_the_copy(tables, newest):
 
 
 @pytest.mark.core
+@pytest.mark.parametrize("sink", ["b.db", "lake/"])
+def test_an_append_stops_if_the_newest_id_is_given_out_again(sink):
+    command = ("a.db", sink, "--table", "t", "--incremental", "id", "--write-mode", "append")
+    create_source("(1, 0, 'a'), (2, 0, 'lost')")
+    read_result(*command)
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id = 2")
+    read_result(*command)
+
+    query_sqlite(SOURCE, "INSERT INTO t VALUES (2, 0, 'new')")
+    assert "seems to be restored" in read_error(*command)[1]
+    assert read_copy(sink) == [(1, "a"), (2, "lost")]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("rows", ["(3, 0, 'c')", "(1, 0, 'a'), (2, 0, 'b'), (3, 0, 'c')"], ids=["purged", "rebuilt"])
+def test_a_table_that_was_empty_goes_on(rows):
+    command = ("a.db", "b.db", "--incremental", "id")
+    create_source("(1, 0, 'a'), (2, 0, 'b')")
+    for change in ("SELECT 1", "DELETE FROM t", f"INSERT INTO t VALUES {rows}"):
+        query_sqlite(SOURCE, change)
+        assert read_result(*command).warnings == []
+    assert read_copy() == [(1, "a"), (2, "b"), (3, "c")]
+
+
+@pytest.mark.core
 def test_a_replica_that_catches_up_in_steps_stops_nothing():
     command = ("a.db", "b.db", "--incremental", "id")
     create_source("(1, 0, 'a'), (2, 0, 'b'), (3, 0, 'c'), (4, 0, 'd')")
@@ -83,6 +109,19 @@ def test_a_replica_that_catches_up_in_steps_stops_nothing():
         query_sqlite(SOURCE, change)
         assert read_result(*command).warnings == []
     assert read_copy()[2:] == [(3, "c"), (4, "d"), (5, "e")]
+
+
+@pytest.mark.core("id-*", "time-table")
+@pytest.mark.parametrize("sink", ["b.db", "lake/"], ids=["table", "files"])
+@pytest.mark.parametrize("cursor", ["id", "time"])
+def test_an_append_gets_no_row_twice_from_a_replica_that_catches_up(cursor, sink):
+    command = ("a.db", sink, "--table", "t", "--incremental", cursor, "--write-mode", "append")
+    query_sqlite(SOURCE, "CREATE TABLE t (id integer PRIMARY KEY, time timestamp, note text)")
+    for count in (4, 1, 3, 5):
+        rows = ", ".join(f"({number}, '2024-01-0{number} 10:00:00', 'x')" for number in range(1, count + 1))
+        query_sqlite(SOURCE, f"DELETE FROM t; INSERT INTO t VALUES {rows}")
+        read_result(*command)
+    assert read_copy(sink) == [(number, "x") for number in range(1, 6)]
 
 
 @pytest.mark.core
