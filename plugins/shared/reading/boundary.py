@@ -237,14 +237,9 @@ class BoundaryRows:
 
         # The rows to note for the next run.
         self.bound_group = KeyGroup(bound, None, low=ordering.move_back(bound, since.lag) if since.lag else None)
-        # The newest rows of a source may return, as on a replica that catches up, so they stay noted. If a counter
-        # gives their keys to new rows instead, the node stops the table. It cannot do that for text.
+        # A source that has lost its newest rows is not at rest: it may give their keys to new rows.
         has_same_bound = ordering.to_sort_key(bound) == ordering.to_sort_key(last_state.value)
-        has_fallen = is_below(highest, bound)
-        may_reuse_keys = has_fallen and ordering.is_text_cursor(bound)
-        self.is_at_rest = has_same_bound and future_start is None and not may_reuse_keys
-        if self.is_at_rest and has_fallen and not is_counter(bound):  # a time does not go back with its source
-            late_start = None
+        self.is_at_rest = has_same_bound and future_start is None and not is_below(highest, bound)
         if self.is_at_rest and late_start is None and not since.has_lag:  # for example, the table is empty for now
             late_start = last_state.low
         for start in (future_start, late_start):

@@ -111,19 +111,6 @@ def test_a_replica_that_catches_up_in_steps_stops_nothing():
     assert read_copy()[2:] == [(3, "c"), (4, "d"), (5, "e")]
 
 
-@pytest.mark.core("id-*", "time-table")
-@pytest.mark.parametrize("sink", ["b.db", "lake/"], ids=["table", "files"])
-@pytest.mark.parametrize("cursor", ["id", "time"])
-def test_an_append_gets_no_row_twice_from_a_replica_that_catches_up(cursor, sink):
-    command = ("a.db", sink, "--table", "t", "--incremental", cursor, "--write-mode", "append")
-    query_sqlite(SOURCE, "CREATE TABLE t (id integer PRIMARY KEY, time timestamp, note text)")
-    for count in (4, 1, 3, 5):
-        rows = ", ".join(f"({number}, '2024-01-0{number} 10:00:00', 'x')" for number in range(1, count + 1))
-        query_sqlite(SOURCE, f"DELETE FROM t; INSERT INTO t VALUES {rows}")
-        read_result(*command)
-    assert read_copy(sink) == [(number, "x") for number in range(1, 6)]
-
-
 @pytest.mark.core
 def test_an_older_version_stops_the_copy_until_it_is_reloaded():
     command = ("a.db", "b.db", "--incremental", "at")

@@ -584,5 +584,5 @@ async def test_the_rows_of_a_rebuilt_table_are_not_appended_again(task):
     task.run("DELETE FROM t WHERE id = 5")
     assert await task.collect() == []
     task.run(f"{INSERT} (5, 5)")
-    assert await task.collect() == [], "the newest row has returned; the node stops the table if it is another one"
+    assert await task.collect() == [5], "the id of the newest row was given out again"
     assert not task.alerts
