@@ -10,7 +10,7 @@ only the copy still has what the source has lost. So the plan first looks for tw
 
 A run that comes right after the restore finds neither, and goes on. So later runs also look at the rows that a counter
 has since got below the cursor. They are a sign if the copy has other rows with their keys. If the copy cannot be read,
-it is enough that they might overwrite such rows, or be taken for them.
+it is enough that they might overwrite such rows, or be appended a second time.
 
 The signs vanish once new rows have passed the cursor, but the rows below it are still not copied. So the stop lasts,
 unless the source again has the rows of the copy at the cursor, as a replica does that has caught up.
@@ -80,11 +80,15 @@ async def _find_sign(plugins: JobPlugins, source: Source) -> str:
         comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
         if has_passed_cursor:
             return "" if await comparison.has_same_rows_at_cursor() else PASSED_CURSOR
-        if returned is None and is_refilled(info, highest):  # without a comparison, a rebuilt table would stop
+
+        # A table that was empty is checked only against a copy, because it may have been rebuilt with the same rows.
+        if returned is None and is_refilled(info, highest):
             returned = await _read_returned_rows(plugins, None)
         if returned and await comparison.has_only_other_rows(returned):
             return REUSED_IDS
-        return await comparison.find_sign(highest) if lowest is None and is_below(highest, info.job.cursor) else ""
+
+        has_fallen = lowest is None and is_below(highest, info.job.cursor)
+        return await comparison.find_sign(highest) if has_fallen else ""
 
 
 async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> Batch | None:
