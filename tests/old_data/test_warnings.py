@@ -22,6 +22,7 @@ def make_task(*warnings: str, error: str | None = None, **fields: object) -> Tas
         (SHORT, "stop", "missing-pages"),
         ("rows may be missing: records selects nested lists, and more says that", "stop", "nested-pages"),
         ("table t had values in note, which this task does not write, and they were lost with", "stop", "lost-values"),
+        ("the source went back in t: its highest value is below the cursor, so it was", "stop", "restored-source"),
         ("up to 3 messages of t expired before they were read (offsets 1 to 3", "end as partial", "lost-messages"),
         ("a.csv: the table seems to begin in line 2; if so, set skip_lines = 1", "stop", "unclear-layout"),
         ("a.xlsx, sheet A: null is read for 2 formulas without a stored result", "stop", "uncomputed-formulas"),

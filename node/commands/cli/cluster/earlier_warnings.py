@@ -55,6 +55,7 @@ _WARNINGS = {
     outcomes.BYPASSED_VIEWS: "do not reach the materialized view",
     outcomes.LOST_DIGITS: "times are read to the microsecond",
     outcomes.REPEATED_RUN: "rows are stored twice, because the function|has ended early, so the messages",
+    outcomes.RESTORED_SOURCE: "the source went back.*: it(s highest value is| has got new rows) below the cursor",
     outcomes.LOST_MESSAGES: (
         r"expired before they were read|was created anew (\(its id|during)|went back to offset"
         r"|a partition of \S+ went back|trimmed past the last entry|entries up to the id \d{1,12}-"
