@@ -101,6 +101,7 @@ nav:
       - Reading: tasks/reading.md
       - Writing: tasks/writing.md
       - Reloading and starting over: tasks/reloading.md
+      - When the source goes back: tasks/restored-sources.md
       - Control and priorities: tasks/control.md
       - Failures and retries: tasks/failures.md
       - Batches and bulk submits: tasks/batches.md

@@ -603,6 +603,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
     restarts: bool = False
     columns: str = ""
     has_new_columns: bool = False
+    may_repeat_rows: bool = False
 
 
 def make_shard_key(stream: str, shard: str) -> str:

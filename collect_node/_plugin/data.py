@@ -391,6 +391,8 @@ class ShardPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Internal. A digest of the columns that the plan has seen, for a source that checks them in each shard."""
     has_new_columns: bool = False
     """Internal. It is never set, and only keeps its place in stored plans."""
+    may_repeat_rows: bool = False
+    """Internal. The source went back, so the shard may read rows again that an earlier run has appended."""
 
 
 class ColumnUse(msgspec.Struct, frozen=True, kw_only=True):

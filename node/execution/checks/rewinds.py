@@ -32,6 +32,8 @@ STATE_KEY = "\nrewind"
 """The key in the source state for the stored `Rewind`."""
 EMPTY_KEY = "\nempty"
 """The key for the value of a counter at which the last run has found no rows at all."""
+BEHIND_KEY = "\nbehind"
+"""The key for the cursor of an append, from when its source falls behind that value until the cursor moves on."""
 GAPS_KEY = "\ngaps"
 MAX_GAPS = 5
 """The number of warnings about missed data that are kept. A task behind its source's retention adds one in each run."""
@@ -61,6 +63,7 @@ def check_planned_rewind(run: PlannedRun) -> None:
 
     info = run.plugins.info
     run.state.update(_note_empty_source(info, run.source.highest_cursor))
+    run.state.update(_note_source_behind(info, run.source.highest_cursor))
     run.plugins.source_findings.highest = run.source.highest_cursor
     rewind = msgspec.convert((info.job.notes | run.state).get(STATE_KEY), Rewind | None)
     if rewind is not None:
@@ -72,6 +75,19 @@ def _note_empty_source(info: JobInfo, highest: Any) -> dict[str, Any]:
     is_empty = highest is None and info.source_class.deduplicates_overlap and is_counter(info.job.cursor)
     cursor = info.job.cursor if is_empty else None
     return {} if cursor == info.job.notes.get(EMPTY_KEY) else {EMPTY_KEY: cursor}
+
+
+def _note_source_behind(info: JobInfo, highest: Any) -> dict[str, Any]:
+    """Note it until the cursor moves, because a replica that has reached the cursor may lack rows with that value."""
+    noted = info.job.notes.get(BEHIND_KEY)
+    is_behind = is_below(highest, info.job.cursor) and info.source_class.deduplicates_overlap
+    cursor = info.job.cursor if (is_behind and not info.may_repeat_rows) or noted == info.job.cursor else None
+    return {} if cursor == noted else {BEHIND_KEY: cursor}
+
+
+def may_append_rows_again(run: PlannedRun) -> bool:
+    """Check whether the shards of a run that has passed its checks need `stages.repeated_rows`."""
+    return run.state.get(BEHIND_KEY, run.plugins.info.job.notes.get(BEHIND_KEY)) is not None
 
 
 def is_refilled(info: JobInfo, highest: Any) -> bool:

@@ -35,6 +35,7 @@ from node.execution.checks.checklist import BEFORE_RUN
 from node.execution.checks.new_columns import NewColumns, can_fill_columns, find_new_columns
 from node.execution.checks.plan_size import check_plan_size
 from node.execution.checks.replaced_server import needs_server_id
+from node.execution.checks.rewinds import may_append_rows_again
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
@@ -451,6 +452,8 @@ class RunPlanner:
         )
         for check in BEFORE_RUN:
             check(run)
+        if may_append_rows_again(run):
+            shards = [replace(shard, may_repeat_rows=True) for shard in shards]
         schema = msgspec.to_builtins(source.schema) if source.schema.fields else None
         return FixedPlan(tuple(shards), job.since, run.state, schema, (job.stream,) if job.stream else ())
 

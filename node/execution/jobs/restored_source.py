@@ -10,7 +10,7 @@ only the copy still has what the source has lost. So the plan first looks for tw
 
 A run that comes right after the restore finds neither, and goes on. So later runs also look at the rows that a counter
 has since got below the cursor. They are a sign if the copy has other rows with their keys. If the copy cannot be read,
-it is enough that they might overwrite such rows, or be appended a second time.
+it is enough that they might overwrite such rows. For appends, see also `stages.repeated_rows`.
 
 The signs vanish once new rows have passed the cursor, but the rows below it are still not copied. So the stop lasts,
 unless the source again has the rows of the copy at the cursor, as a replica does that has caught up.
@@ -19,30 +19,29 @@ unless the source again has the rows of the copy at the cursor, as a replica doe
 import contextlib
 import functools
 from collections.abc import AsyncGenerator, Sequence
-from typing import Literal
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from collect_node._data import ordering
-from collect_node._data.values import to_json_value
 from collect_node._plugin.bookmarks import RESTORED_HINT
-from collect_node._plugin.copies import RowSelection
 from collect_node._plugin.errors import RecordsRefused
 from collect_node._plugin.outcomes import RESTORED_SOURCE
 from collect_node._plugin.outdated import refuse_outdated_records
-from collect_node.plugin import Batch, Comparable, Schema, Source
+from collect_node.plugin import Batch, Comparable, Record, Schema, Since, Source
 from node.execution.checks.rewinds import find_start_of_rise, is_refilled, may_be_restored
 from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.earlier_rows import EarlierRows
-from node.execution.pipeline.provenance import ALL_REWINDS, can_read_copy, is_below, list_dismissed
+from node.execution.pipeline.provenance import ALL_REWINDS, find_readable_sink, is_below, list_dismissed
 from node.spec import streams
 from plugins.catalog.capabilities import require_capability
 from plugins.shared.tables.scopes import add_scope_to_key
 
+if TYPE_CHECKING:
+    from node.execution.row_comparison.matching import RowMatch
+
 MAX_COMPARED_ROWS = 50_000
-MAX_RETURNED_ROWS = 20
-"""How many of the rows that have come below the cursor are compared, one by one."""
 REUSED_IDS = "its highest value has fallen below the cursor, and its new rows there have the keys of earlier ones"
 PASSED_CURSOR = "an earlier run has found it below the cursor, and the rows that it has got there are not copied"
 
@@ -68,13 +67,15 @@ async def _find_sign(plugins: JobPlugins, source: Source) -> str:
     highest = source.highest_cursor
     has_passed_cursor = RESTORED_HINT in info.job.hints and not is_below(highest, info.job.cursor)
     lowest = find_start_of_rise(info, highest)
-    returned = None if has_passed_cursor or lowest is None else await _read_returned_rows(plugins, lowest)
 
-    index = next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
+    index = find_readable_sink(info)
     if index is None or not (key := await _find_key(info, source, index)):
-        if returned and await _may_confuse_rows(info, source):
-            return REUSED_IDS
-        return PASSED_CURSOR if has_passed_cursor else ""
+        if has_passed_cursor:
+            return PASSED_CURSOR
+        if lowest is None or not await _upserts_by_cursor(info, source):
+            return ""
+        async with contextlib.aclosing(_read_returned_rows(plugins, lowest)) as batches:
+            return REUSED_IDS if await anext(batches, None) else ""
 
     async with plugins.open_sink(index) as sink:
         comparison = _CopyComparison(plugins, index, require_capability(sink, Comparable), key)
@@ -82,19 +83,16 @@ async def _find_sign(plugins: JobPlugins, source: Source) -> str:
             return "" if await comparison.has_same_rows_at_cursor() else PASSED_CURSOR
 
         # A table that was empty is checked only against a copy, because it may have been rebuilt with the same rows.
-        if returned is None and is_refilled(info, highest):
-            returned = await _read_returned_rows(plugins, None)
-        if returned and await comparison.has_only_other_rows(returned):
+        if (lowest is not None or is_refilled(info, highest)) and await comparison.has_reused_keys(lowest):
             return REUSED_IDS
 
         has_fallen = lowest is None and is_below(highest, info.job.cursor)
         return await comparison.find_sign(highest) if has_fallen else ""
 
 
-async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> Batch | None:
-    """Return a few rows above `lowest`, if that is set, and not above the cursor; None if there are none."""
-    since = plugins.build_request().since
-    assert since is not None
+async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> AsyncGenerator[Batch, None]:
+    """Yield the rows above `lowest`, if that is set, and not above the cursor."""
+    since = _get_since(plugins)
     since = replace(since, value=since.start if lowest is None else lowest)
     is_above = ordering.build_cursor_filter(plugins.info.job.cursor)
     async with contextlib.aclosing(EarlierRows(plugins).read_batches(since)) as batches:
@@ -102,16 +100,23 @@ async def _read_returned_rows(plugins: JobPlugins, lowest: object) -> Batch | No
             pairs = ((row, ordering.get_field(row, since.field)) for row in batch.records)
             risen = ((row, value) for row, value in pairs if lowest is None or is_below(lowest, value))
             if rows := [row for row, value in risen if value is not None and not is_above(value)]:
-                return replace(batch, records=rows[:MAX_RETURNED_ROWS])
-    return None
+                yield replace(batch, records=rows)
 
 
-async def _may_confuse_rows(info: JobInfo, source: Source) -> bool:
-    """Check whether a sink appends, or upserts by a key that includes the cursor field."""
-    for index, table in enumerate(info.spec.sink):
-        if table.get("mode") != "upsert" or info.trace_cursor_field() in await _find_key(info, source, index):
-            return True
-    return False
+def _get_since(plugins: JobPlugins) -> Since:
+    since = plugins.build_request().since
+    assert since is not None
+    return since
+
+
+def _rank_row(row: Record, field: str) -> ordering.SortKey | tuple[()]:
+    return ordering.to_sort_key(ordering.get_field(row, field)) or ()
+
+
+async def _upserts_by_cursor(info: JobInfo, source: Source) -> bool:
+    """Check whether all sinks upsert, and one of them by a key that includes the cursor field."""
+    keys = [await _find_key(info, source, index) for index in range(len(info.spec.sink))]
+    return info.upserts_tables and any(info.trace_cursor_field() in key for key in keys)
 
 
 async def _find_key(info: JobInfo, source: Source, sink_index: int) -> Sequence[str]:
@@ -133,8 +138,7 @@ class _CopyComparison:
 
     async def find_sign(self, highest: object) -> str:
         """Describe the first sign of a restore, or return "" if there is none."""
-        since = self._plugins.build_request().since
-        assert since is not None
+        since = _get_since(self._plugins)
         is_newest = ordering.build_cursor_filter(highest, inclusive=True)
         count = 0
         async with contextlib.aclosing(self._rows.read_batches(since)) as batches:
@@ -142,7 +146,7 @@ class _CopyComparison:
                 newest = [row for row in batch.records if is_newest(ordering.get_field(row, since.field))]
                 if await self._has_older_version(batch):
                     return "its highest value is below the cursor, and it has an older version of a row than the copy"
-                if newest and await self._compare_rows(replace(batch, records=newest)) == "other":
+                if newest and "other" in await self._match_rows(replace(batch, records=newest)):
                     return "its highest value is below the cursor, and its newest row has the key of another row"
 
                 count += len(batch.records)
@@ -150,18 +154,23 @@ class _CopyComparison:
                     break
         return ""
 
-    async def has_only_other_rows(self, batch: Batch) -> bool:
-        """Check whether the copy has other values for one of the rows, and the same for none.
+    async def has_reused_keys(self, lowest: object) -> bool:
+        """Check whether the newest returned row that the copy knows has other values there.
 
-        A replica that catches up brings the same rows, though some may have been edited since they were copied.
+        If it has the same, then the rows below it are the original ones too, though some may have been edited.
         """
-        results = {await self._compare_rows(replace(batch, records=[row])) for row in batch.records}
-        return "other" in results and "same" not in results
+        field = _get_since(self._plugins).field
+        verdicts = []
+        async with contextlib.aclosing(_read_returned_rows(self._plugins, lowest)) as batches:
+            async for batch in batches:
+                rows = sorted(batch.records, key=lambda row: _rank_row(row, field))
+                if known := [match for match in await self._match_rows(replace(batch, records=rows)) if match != "new"]:
+                    verdicts.append((_rank_row(rows[-1], field), known[-1]))
+        return bool(verdicts) and max(verdicts)[1] == "other"
 
     async def has_same_rows_at_cursor(self) -> bool:
         """Check whether the source has rows with the value of the cursor, and the copy has them too."""
-        since = self._plugins.build_request().since
-        assert since is not None
+        since = _get_since(self._plugins)
         cursor = self._plugins.info.job.cursor
         is_above = ordering.build_cursor_filter(cursor)
         is_reached = ordering.build_cursor_filter(cursor, inclusive=True)
@@ -169,7 +178,7 @@ class _CopyComparison:
             async for batch in batches:
                 pairs = ((row, ordering.get_field(row, since.field)) for row in batch.records)
                 if rows := [row for row, value in pairs if is_reached(value) and not is_above(value)]:
-                    return await self._compare_rows(replace(batch, records=rows)) == "same"
+                    return {*await self._match_rows(replace(batch, records=rows))} <= {"same"}
         return False
 
     async def _has_older_version(self, batch: Batch) -> bool:
@@ -185,27 +194,10 @@ class _CopyComparison:
             return True
         return False
 
-    async def _compare_rows(self, batch: Batch) -> Literal["same", "new", "other"]:
-        """Compare some rows with the copy. "new": it lacks a row or version. "other": it has other values for one."""
-        from node.execution.row_comparison.comparison import compare_batches  # it imports pyarrow
+    async def _match_rows(self, batch: Batch) -> list["RowMatch"]:
+        from node.execution.row_comparison.matching import match_rows  # it imports pyarrow
 
         info = self._plugins.info
-        rows = await self._rows.transform_batch(batch)
-        selection = RowSelection(keys=[[to_json_value(row.get(name)) for name in self._key] for row in rows.records])
-        if not rows.records:
-            return "same"
-
-        async def read_source() -> AsyncGenerator[Batch, None]:
-            yield rows
-
-        described = await self._sink.describe_copy(self._copy)
         ignored = streams.list_run_fields(info.stream, info.bind_transforms())
-        async with contextlib.aclosing(self._sink.read_copy(self._copy, selection)) as stored:
-            result = await compare_batches(
-                read_source(), stored, described, self._key, selection=selection, ignored=ignored
-            )
-        # A row with another cursor value is a new version, and a column that the copy lacks is new.
-        differences = [(row.kind, {*row.columns} - {*result.missing_columns}) for row in result.differences]
-        if any(kind == "changed" and columns and self._version_field not in columns for kind, columns in differences):
-            return "other"
-        return "new" if any(kind != "changed" or columns for kind, columns in differences) else "same"
+        rows = await self._rows.transform_batch(batch)
+        return await match_rows(rows, self._sink, self._copy, version_field=self._version_field, ignored=ignored)

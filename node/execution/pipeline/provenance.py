@@ -57,6 +57,11 @@ def can_read_copy(info: JobInfo, index: int) -> bool:
     return issubclass(info.registry.get_sink(str(table["plugin"])), Comparable)
 
 
+def find_readable_sink(info: JobInfo) -> int | None:
+    """Return the index of the first sink for which `can_read_copy` holds, if there is one."""
+    return next((index for index in range(len(info.spec.sink)) if can_read_copy(info, index)), None)
+
+
 def can_delete_by_key(info: JobInfo, index: int) -> bool:
     """Check whether the sink is one table that runs within the job, can be read back, and can delete rows by key."""
     plugin = str(info.spec.sink[index]["plugin"])

@@ -25,6 +25,7 @@ from node.execution.stages.keyless_appends import KeylessAppendStage, find_keyle
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.lone_messages import LoneMessageStage, list_judged_sinks
 from node.execution.stages.merged_keys import MergedKeysStage
+from node.execution.stages.repeated_rows import RepeatedRowsStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
 from node.execution.stages.transforming import TransformStage
@@ -61,6 +62,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         ChoicesStage: TRAITS[info.source].is_api,
         SampleStage: info.spec.limit is not None,
         ScopeStage: bool(job.target),
+        RepeatedRowsStage: job.plan is not None and job.plan.may_repeat_rows,
         BufferStage: info.writes_to_buffer,
         SharedNamesStage: info.captures_changes,
         MirrorStage: info.captures_changes and not info.writes_to_buffer,

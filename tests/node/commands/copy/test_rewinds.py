@@ -112,6 +112,20 @@ def test_a_replica_that_catches_up_in_steps_stops_nothing():
 
 
 @pytest.mark.core
+def test_reused_ids_stop_the_copy_although_earlier_rows_have_returned():
+    command = ("a.db", "b.db", "--incremental", "id")
+    create_source(", ".join(f"({number}, 0, 'old')" for number in range(1, 41)))
+    read_result(*command)
+    query_sqlite(SOURCE, "DELETE FROM t WHERE id > 1")
+    read_result(*command)
+
+    rows = ", ".join(f"({number}, 0, '{'old' if number < 40 else 'new'}')" for number in range(2, 42))
+    query_sqlite(SOURCE, f"INSERT INTO t VALUES {rows}")
+    assert "seems to be restored" in read_error(*command)[1]
+    assert read_copy() == [(number, "old") for number in range(1, 41)]
+
+
+@pytest.mark.core
 def test_an_older_version_stops_the_copy_until_it_is_reloaded():
     command = ("a.db", "b.db", "--incremental", "at")
     create_source("(1, 7, 'edited'), (2, 2, 'b')")
