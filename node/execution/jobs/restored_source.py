@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 MAX_COMPARED_ROWS = 50_000
 REUSED_IDS = "its highest value has fallen below the cursor, and its new rows there have the keys of earlier ones"
-PASSED_CURSOR = "an earlier run has found it below the cursor, and the rows that it has got there are not copied"
+PASSED_CURSOR = "an earlier run has found it below the cursor, and any rows that it has got there are not copied"
 
 
 async def refuse_restored_source(plugins: JobPlugins, source: Source) -> None:

@@ -24,7 +24,7 @@ import base64
 import hashlib
 import zlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
@@ -47,6 +47,8 @@ MAX_RANGES = 250
 """The most ranges in `Keys`. Each becomes a condition of a statement."""
 MAX_DIGESTS = 50_000
 """The most digests in `Keys`. They take 400 kB in the plan of the run."""
+MAX_VANISHED_LENGTH = 16_000
+"""The most characters of `BoundaryState.vanished` besides its longest entry. They hold 2,000 rows."""
 DIGEST_BYTES = 6
 """With `MAX_DIGESTS` digests, one new key in five billion is mistaken for a noted one."""
 MAX_AHEAD = timedelta(days=8)
@@ -71,6 +73,8 @@ class BoundaryState(msgspec.Struct, array_like=True):
         low: Where the overlap begins; None if there is none.
         checksum: The checksum of the `ties` of an overlap.
         columns: In a source without a key, a digest of the columns on which the keys depend.
+        vanished: The digests of the rows that have left the source while they were in the overlap, oldest first.
+            Each entry has those that one run has missed, and the `value` of the run before it.
 
     """
 
@@ -82,6 +86,15 @@ class BoundaryState(msgspec.Struct, array_like=True):
     low: Any = None
     checksum: int | None = None
     columns: str = ""
+    vanished: list[tuple[Any, str]] = []
+
+    def join_vanished_keys(self) -> str:
+        """Return the digests of the vanished rows that count as collected if they return.
+
+        They do once the cursor has moved on. Until then, a new row may get the key and the cursor value of a deleted
+        one, so it is collected, and the node looks it up in the copy.
+        """
+        return "".join(digests for value, digests in self.vanished if is_below(value, self.value))
 
 
 class KeyGroup(msgspec.Struct, omit_defaults=True):
@@ -242,6 +255,9 @@ class BoundaryRows:
         self.is_at_rest = has_same_bound and future_start is None and not is_below(highest, bound)
         if self.is_at_rest and late_start is None and not since.has_lag:  # for example, the table is empty for now
             late_start = last_state.low
+        # An overlap that has lost rows must not grow downwards, where it would take returning rows for late ones.
+        if not is_below(highest, bound) and is_below(late_start, self.cursor_group.low):
+            late_start = self.cursor_group.low
         for start in (future_start, late_start):
             if is_below(start, self.bound_group.first_value):
                 self.bound_group.low = start
@@ -299,13 +315,22 @@ class BoundaryRows:
             keys = [*keys, *(rank if mark in unsafe else mark for mark, rank in pairs)]
         return "".join(map(_hash_key, keys))
 
-    def apply_marks(self, noted: Keys) -> None:
-        """Identify the rows of the last overlap by their marks where their digests are new, as after an edit."""
-        if self.columns and self.cursor_group.low is not None:
-            rows = self.at_cursor
-            is_noted = _build_membership_test(noted)
-            pairs = zip(rows.keys, rows.list_marks(), strict=True)
-            rows.keys = [key if mark is None or is_noted(key) else mark for key, mark in pairs]
+    def apply_marks(self, noted: Keys, vanished: str) -> None:
+        """Identify the rows of the last overlap by their marks where their digests are new, as after an edit.
+
+        A row with the mark of a `vanished` one is no edit of it.
+        """
+        if not self.columns or self.cursor_group.low is None:
+            return
+        is_noted = _build_membership_test(noted)
+        has_vanished = _build_membership_test(vanished)
+
+        def identify_row(key: Position, mark: Position | None) -> Position:
+            if mark is None or is_noted(key):
+                return key
+            return mark if is_noted(mark) or not (has_vanished(key) or has_vanished(mark)) else key
+
+        self.at_cursor.keys = list(map(identify_row, self.at_cursor.keys, self.at_cursor.list_marks()))
 
     def apply_ranks(self, noted: Keys) -> bool:
         """Identify the rows of the last overlap by their cursor values alone. Returns False if these were not noted.
@@ -382,12 +407,14 @@ def plan_boundary(since: Since, rows: BoundaryRows, last_state: BoundaryState) -
     )
     # After a change of the columns all rows have other keys. Without ranks, only their number can be compared.
     if last_state.columns == rows.columns or not (last_state.columns or last_state.low is not None):
-        rows.apply_marks(last_state.ties or "")
+        rows.apply_marks(last_state.ties or "", last_state.join_vanished_keys())
     elif not rows.apply_ranks(last_state.ties or ""):
         last_state = replace(last_state, ties=None, checksum=None)
     groups, unidentified, overflowed = _plan_rows_at_cursor(since, rows, last_state, state)
     if rows.is_at_rest:
         _keep_vanished_rows(state, last_state)
+    if rows.cursor_group.low is not None and low is not None:
+        state.vanished = _note_vanished_rows(rows, state, last_state)
 
     # A group without keys may collect rows that this plan has not seen, and so has not noted for the next run.
     if rows.has_overlap and groups and groups[0].keys is None and not is_below(groups[0].value, low):
@@ -449,19 +476,39 @@ def _plan_rows_at_cursor(
     # If the bound is still at the cursor, the keys that this run notes are those of the same rows.
     is_bound_at_cursor = ordering.to_sort_key(state.value) == cursor and not rows.has_overlap
     all_keys = state.ties if is_bound_at_cursor else None
+    if vanished := last_state.join_vanished_keys():
+        collected = _to_digests(collected) + vanished
     return _group_new_rows(rows.cursor_group, rows.at_cursor, collected, all_keys), unidentified, False
 
 
 def _keep_vanished_rows(state: BoundaryState, last_state: BoundaryState) -> None:
-    """Keep noting the rows that have left an overlap which has not moved. They return if the table is being rebuilt."""
-    has_moved = state.low is None or last_state.low is None or is_below(last_state.low, state.low)
-    if has_moved or not (isinstance(state.ties, str) and isinstance(last_state.ties, str)):
+    """Keep noting the rows that have left a boundary which has not moved. They return if the table is being rebuilt."""
+    has_moved = (state.low is None) != (last_state.low is None) or is_below(last_state.low, state.low)
+    if has_moved or state.ties is None or last_state.ties in (None, state.ties):
         return
-    noted = _split_digests(last_state.ties)
-    new = _split_digests(state.ties) - noted
-    if len(noted) + len(new) <= MAX_KEYS:
-        state.ties = last_state.ties + "".join(sorted(new))
-        state.tie_count = max(state.tie_count or 0, (last_state.tie_count or 0) + len(new))
+    last_ties = _to_digests(last_state.ties or "")
+    noted = _split_digests(last_ties)
+    present = _split_digests(_to_digests(state.ties))
+    if not noted <= present and len(noted | present) <= MAX_KEYS:
+        state.ties = last_ties + "".join(sorted(present - noted))
+        state.tie_count = max(state.tie_count or 0, (last_state.tie_count or 0) + len(present - noted))
+
+
+def _note_vanished_rows(rows: BoundaryRows, state: BoundaryState, last_state: BoundaryState) -> list[tuple[Any, str]]:
+    """Return the `vanished` of the new state. Such rows may return after the cursor has moved on, as in a rebuild."""
+    entries = list(last_state.vanished)
+    if last_state.ties and rows.at_cursor.count <= MAX_KEYS:
+        gone = _split_digests(_to_digests(last_state.ties)) - _split_digests(_to_digests(state.ties or ""))
+        present = rows.at_cursor.keys
+        if gone and rows.columns:
+            present = [*present, *rows.at_cursor.list_marks(), *rows.at_cursor.list_ranks()]
+        if gone and (gone := gone - set(map(_hash_key, present))):
+            entries.append((last_state.value, "".join(sorted(gone))))
+
+    entries = [(value, digests) for value, digests in entries if not is_below(value, state.low)]
+    while sum(sorted(len(digests) for _, digests in entries)[:-1]) > MAX_VANISHED_LENGTH:
+        del entries[0]
+    return entries
 
 
 def _can_split_overlap(group: KeyGroup, low: Any) -> bool:
@@ -512,6 +559,15 @@ def _hash_key(key: Position) -> str:
     return base64.b64encode(digest).decode()
 
 
+def _to_digests(keys: Keys) -> str:
+    return keys if isinstance(keys, str) else "".join(map(_hash_key, _expand_ranges(keys)))
+
+
+def _expand_ranges(ranges: Sequence[tuple[Position, Position]]) -> Iterator[Position]:
+    for low, high in ranges:
+        yield from [low] if low == high else range(low, high + 1)
+
+
 def _split_digests(keys: str) -> set[str]:
     size = len(_hash_key(None))
     return {keys[start : start + size] for start in range(0, len(keys), size)}
@@ -521,5 +577,5 @@ def _build_membership_test(keys: Keys) -> Callable[[Position], bool]:
     if isinstance(keys, str):
         digests = _split_digests(keys)
         return lambda key: bool(digests) and _hash_key(key) in digests
-    listed = {repr(key) for low, high in keys for key in ([low] if low == high else range(low, high + 1))}
+    listed = set(map(repr, _expand_ranges(keys)))
     return lambda key: repr(key) in listed

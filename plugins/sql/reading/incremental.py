@@ -17,7 +17,7 @@ from plugins.sql.reading.horizon import OpenWriters, PendingBound
 from plugins.sql.reading.overlap_rows import TableSearch, read_ties
 from plugins.sql.reading.probing import probe_fields, sample_fields
 from plugins.sql.reading.relation import Relation
-from plugins.sql.reading.shards import UpperBound, plan_incremental_shards
+from plugins.sql.reading.shards import UpperBound, ValueBoundaryState, plan_incremental_shards
 
 PENDING_BOUND_KEY = ""
 """The key of the source state that holds a `PendingBound`. The other keys are names of tables."""
@@ -137,7 +137,8 @@ class IncrementalPlanner:
             ties = await read_ties(self.db, table, table.get_column(self.since.field), check)
             skips_ties = check.compare_ties(ties, late_start)
 
-        last = msgspec.convert(self.request.source_state.get(table.name, ()), BoundaryState)
+        stored = self.request.source_state.get(table.name, ())
+        last = msgspec.convert(stored, ValueBoundaryState if isinstance(stored, dict) else BoundaryState)
         refresh = self.plugin.refresh
         if not bound.is_held and (doubt := find_restore_doubt(self.since, bound.present, last, table.name, refresh)):
             self.plugin.report(doubt)

@@ -1,7 +1,7 @@
 """What a source reads: a table, a view or a query, and the columns that order its rows."""
 
 import contextlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -49,6 +49,15 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_ordered_by_primary_key(self) -> bool:
         return not self.keyless and self.primary_key == tuple(column.name for column in self.key)
+
+    @property
+    def is_ordered_by_hidden_rowid(self) -> bool:
+        """Whether it needs SQLite's rowid. That changes with VACUUM or a rebuild, and a new row may get an old one."""
+        return not self.keyless and any(column.name not in self.columns for column in self.key)
+
+    def identify_by_values(self, db: Database) -> "Relation":
+        """Return the relation with a digest in place of its key: of the primary key, or else of all values."""
+        return _with_digest(db, self, [self.columns[name] for name in self.primary_key or self.columns])
 
     def read_exactly(self, db: Database, probed: Schema, count_changed: ChangeCounter, *, typed: bool) -> "Relation":
         """Return the relation with the values of its `schema`. Positions stay as they are.
@@ -233,7 +242,11 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     if key:
         return replace(relation, key=key, order=list(map(db.reader.build_sort_key, key)))
-    digest = db.reader.build_row_digest(relation.columns.values())
+    return _with_digest(db, relation, relation.columns.values())
+
+
+def _with_digest(db: Database, relation: Relation, columns: Iterable[Column]) -> Relation:
+    digest = db.reader.build_row_digest(columns)
     order = replace(db.reader.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
     return replace(relation, key=[digest], order=[order], keyless=True)
 

@@ -92,6 +92,8 @@ def build_comparison(db: Database, column: Column, operator: str, bound: Any) ->
 class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest", "null_cursors_apart": "apart"}):
     """The rows of a shard. `by`: the sort order. "odd" sorts by the key, and takes only the rows with null cursors.
 
+    "values" is for a `group` whose keys come from `Relation.identify_by_values`.
+
     `to`: the last position. `until`: the highest value of the field when the run was planned. `below`: the rows with
     this value are in another shard. `max_time`: times at or after this are unusable; "": no limit.
     `null_cursors_apart`: the rows without a usable value are in another shard. `group`: only these rows. `horizon`: the
@@ -101,7 +103,7 @@ class ShardSpan(msgspec.Struct, omit_defaults=True, rename={"max_time": "latest"
     because the sinks have the rows with that value.
     """
 
-    by: Literal["key", "field", "odd"] = "key"
+    by: Literal["key", "field", "odd", "values"] = "key"
     to: Position = None
     until: Any = None
     below: bool = False

@@ -15,7 +15,7 @@ import itertools
 import math
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -57,6 +57,13 @@ NULL_KEY = "u"
 """Flags in the key of a shard: the arguments of `Relation.adapt_order`."""
 MIN_INTEGER_KEY = -(2**63)
 """The lowest integer key."""
+
+
+class ValueBoundaryState(BoundaryState, array_like=False):
+    """A state whose keys come from `Relation.identify_by_values`. It is stored as an object, and the other as an array.
+
+    So a node that would take these keys for rowids refuses it.
+    """
 
 
 class UpperBound(NamedTuple):
@@ -144,22 +151,13 @@ async def plan_incremental_shards(
 
     # Unless the sinks deduplicate by a key, the rows at the boundary must be collected exactly once.
     boundary = BoundaryPlan(BoundaryState(), [])
+    groups_by: Literal["key", "values"] = "key"
     if not since.keyed:
-        rows = BoundaryRows(
-            since,
-            bound.value,
-            last_state,
-            highest=bound.present,
-            future_start=bound.find_future_start(last_state),
-            late_start=late_start,
-            columns=hash_columns(list(relation.columns)) if relation.keyless else "",
-        )
-        await find_boundary_rows(db, relation, request, rows, bound.max_time)
-        # The position of a keyless row is a digest of its values, which equal rows share.
-        if relation.keyless:
-            for part in (rows.at_cursor, rows.at_bound, rows.above_present, rows.null_cursor):
-                part.keys = list(map(_build_numbering(), part.keys))
-        boundary = plan_boundary(since, rows, last_state)
+        plan = functools.partial(_plan_boundary, db, request, bound, last_state, late_start)
+        if relation.is_ordered_by_hidden_rowid:
+            boundary, groups_by = await _plan_without_rowids(db, relation, last_state, plan)
+        else:
+            boundary = await plan(relation)
 
     span = ShardSpan(
         # An "odd" shard has only the rows without a usable cursor value. Without a bound, no others are new.
@@ -186,9 +184,54 @@ async def plan_incremental_shards(
 
     plans = [ShardPlan(key="", start=start, end=msgspec.to_builtins(span)) for start, span in spans]
     for group in boundary.groups:  # a row with a NULL key may have joined the group after `has_irregular_key`
-        span = ShardSpan(until=bound.value, max_time=bound.max_time, group=group)
+        span = ShardSpan(by=groups_by, until=bound.value, max_time=bound.max_time, group=group)
         plans.append(ShardPlan(key=IRREGULAR, end=msgspec.to_builtins(span)))
     return plans, boundary
+
+
+async def _plan_boundary(
+    db: Database,
+    request: CollectRequest,
+    bound: UpperBound,
+    last_state: BoundaryState,
+    late_start: Any,
+    relation: Relation,
+) -> BoundaryPlan:
+    since = request.since
+    assert since is not None
+    rows = BoundaryRows(
+        since,
+        bound.value,
+        last_state,
+        highest=bound.present,
+        future_start=bound.find_future_start(last_state),
+        late_start=late_start,
+        columns=hash_columns(list(relation.columns)) if relation.keyless and not relation.primary_key else "",
+    )
+    await find_boundary_rows(db, relation, request, rows, bound.max_time)
+
+    # The position of a keyless row is a digest of its values, which equal rows share.
+    if relation.keyless:
+        for part in (rows.at_cursor, rows.at_bound, rows.above_present, rows.null_cursor):
+            part.keys = list(map(_build_numbering(), part.keys))
+    return plan_boundary(since, rows, last_state)
+
+
+async def _plan_without_rowids(
+    db: Database, relation: Relation, last_state: BoundaryState, plan: Callable[[Relation], Awaitable[BoundaryPlan]]
+) -> tuple[BoundaryPlan, Literal["key", "values"]]:
+    """Plan the boundary so that it notes values instead of rowids. Also returns what the keys of its groups are."""
+    async with db.transaction(read_only=True):
+        by_values = await plan(relation.identify_by_values(db))
+        state = ValueBoundaryState(*msgspec.structs.astuple(by_values.state))
+        if isinstance(last_state, ValueBoundaryState) or last_state == BoundaryState():
+            return by_values._replace(state=state), "values"
+        by_rowids = await plan(relation)
+
+    # The last run has noted rowids, so they choose the rows of this one. Its notes must cover the same rows.
+    notes_same_nulls = (state.null_cursor is None) == (by_rowids.state.null_cursor is None)
+    is_alike = notes_same_nulls and (by_values.end, by_values.covers_bound) == (by_rowids.end, by_rowids.covers_bound)
+    return by_rowids._replace(state=state) if is_alike else by_rowids, "key"
 
 
 def _build_numbering() -> Callable[[Position], Position]:
@@ -267,6 +310,7 @@ def prepare_scan(
     row_filter = RowFilter(context, column if native else None, span)
     group = span.group
     if group is not None:
+        relation = relation.identify_by_values(db) if span.by == "values" else relation
         where = narrow_to_group(db, relation, column, group, span.max_time)
         row_filter.keys = KeyFilter(group, keyless=relation.keyless)
         keep = _build_group_filter(relation, column, group, row_filter.keys)

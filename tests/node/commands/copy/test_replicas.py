@@ -130,6 +130,26 @@ def test_a_new_row_in_the_place_of_a_deleted_one_is_appended(key):
 
 
 @pytest.mark.core
+def test_a_vacuum_repeats_no_row():
+    create_source("none")
+    show_rows(map(make_row, [1, 2, 3]))
+    read_result("a.db", "b.db", *APPEND, "id")
+    query_sqlite(SOURCE, f"DELETE FROM t WHERE id = 1; VACUUM; INSERT INTO t VALUES {make_row(4)}")
+    read_result("a.db", "b.db", *APPEND, "id")
+    assert read_copy("b.db") == [(number, "x") for number in range(1, 5)]
+
+
+@pytest.mark.core("id")
+@pytest.mark.parametrize("cursor", ["id", "time", "day"])
+def test_rows_that_return_after_the_cursor_has_moved_are_not_repeated(cursor):
+    create_source()
+    for numbers in ([1, 2, 3], [1], [1, 4], [1, 2, 3, 4]):
+        show_rows(map(make_row, numbers))
+        read_result("a.db", "b.db", *APPEND, cursor)
+    assert read_copy("b.db") == [(number, "x") for number in range(1, 5)]
+
+
+@pytest.mark.core
 def test_returning_rows_without_a_key_stop_the_copy():
     command = ("a.db", "b.db", *APPEND, "time")
     create_source("none")

@@ -586,3 +586,71 @@ async def test_the_rows_of_a_rebuilt_table_are_not_appended_again(task):
     task.run(f"{INSERT} (5, 5)")
     assert await task.collect() == [5], "the id of the newest row was given out again"
     assert not task.alerts
+
+
+KEYS = {"key": ", PRIMARY KEY (id)", "composite key": ", PRIMARY KEY (id, at)", "no key": ""}
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+@pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
+@pytest.mark.parametrize("seed", range(3))
+async def test_a_table_that_is_rebuilt_from_any_of_its_rows_gives_each_once(task, key, seed):
+    """It always has its newest row. Otherwise the node must look returning rows up in the copy."""
+    dice = random.Random(seed)
+    task.run(f"CREATE TABLE t (id int, at int{key})")
+    rows = []
+    shown = set()
+    for step in range(8):
+        rows += [(len(rows) + offset, 1 + step // 2) for offset in range(dice.randint(1, 3))]
+        present = [*dice.sample(rows[:-1], dice.randrange(len(rows))), rows[-1]]
+        dice.shuffle(present)
+        task.run("DELETE FROM t", f"{INSERT} {', '.join(map(str, present))}")
+        assert await task.collect() == sorted({number for number, _ in present} - shown)
+        shown |= {number for number, _ in present}
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+async def test_rows_at_the_cursor_return_only_once_without_an_overlap(task, monkeypatch):
+    monkeypatch.setattr(overlap, "OVERLAP_ROWS", 0)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
+    for numbers, new in (([1, 2, 3], [1, 2, 3]), ([1], []), ([1, 2, 3, 4], [4])):
+        task.run("DELETE FROM t", *(f"{INSERT} ({number}, 5)" for number in numbers))
+        assert await task.collect() == new
+    assert not task.alerts
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_rows_below_the_overlap_do_not_return_as_late_ones(task, monkeypatch):
+    monkeypatch.setattr(overlap, "OVERLAP_ROWS", 3)
+    task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
+    for first, last, new in ((1, 8, range(1, 9)), (8, 9, [9]), (1, 10, [10])):
+        task.run("DELETE FROM t", *(f"{INSERT} ({number}, {number})" for number in range(first, last + 1)))
+        assert await task.collect() == list(new)
+
+
+@pytest.mark.parametrize("task", ["postgresql", "sqlite"], indirect=True)
+async def test_a_row_without_a_key_may_get_the_value_of_a_deleted_one(task):
+    task.run("CREATE TABLE t (id int, at int)", f"{INSERT} (1, 1), (2, 2), (3, 3)")
+    await task.collect()
+    task.run("DELETE FROM t WHERE id = 2", f"{INSERT} (4, 4)")
+    assert await task.collect() == [4]
+    task.run(f"{INSERT} (5, 2)")
+    assert await task.collect() == [5]
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+@pytest.mark.parametrize("key", [KEYS["composite key"], ""], ids=["composite key", "no key"])
+@pytest.mark.parametrize("has_overlap", [False, True])
+async def test_a_state_with_rowids_is_continued(task, key, has_overlap, monkeypatch):
+    task.run(f"CREATE TABLE t (id int, at int{key})", f"{INSERT} (1, 1), (2, 2), (3, 2), (4, NULL)")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(Relation, "is_ordered_by_hidden_rowid", False)
+        earlier.setattr(overlap, "OVERLAP_ROWS", 1000 if has_overlap else 1)
+        assert await task.collect() == [1, 2, 3, 4]
+
+    task.run(f"{INSERT} (5, 2), (6, 3), (7, NULL)")
+    assert await task.collect() == [5, 6, 7]
+    task.run("DELETE FROM t WHERE id = 1", "UPDATE t SET rowid = rowid + 100", f"{INSERT} (8, 3)")
+    assert (await task.collect(), task.alerts) == ([8], [])
