@@ -40,12 +40,9 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
         return None
     if not task.run_policy.tracks_edits and identity is not None and identity.keeps_rows:
         effect = "the repair would delete rows that the copy keeps although the source no longer has them"
-        return Loss(
-            effect=effect,
-            tables=(place,),
-            rows=differences.extra,
-            alternative="to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'",
-        )
+        name_key = "to repair only the other rows, name the key, as in --set 'sink.key=[\"id\"]'"
+        alternative = None if "key" in info.task_spec.sink[differences.sink] else name_key
+        return Loss(effect=effect, tables=(place,), rows=differences.extra, alternative=alternative)
     if not differences.rows and not trusts_empty_input(info.spec, info.registry):
         effect = "the repair would delete all rows, because the input is empty"
         return Loss(effect=effect, tables=(place,), rows=differences.extra)

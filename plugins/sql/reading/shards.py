@@ -310,7 +310,8 @@ def prepare_scan(
     row_filter = RowFilter(context, column if native else None, span)
     group = span.group
     if group is not None:
-        relation = relation.identify_by_values(db) if span.by == "values" else relation
+        if span.by == "values":
+            relation = relation.identify_by_values(db)
         where = narrow_to_group(db, relation, column, group, span.max_time)
         row_filter.keys = KeyFilter(group, keyless=relation.keyless)
         keep = _build_group_filter(relation, column, group, row_filter.keys)
