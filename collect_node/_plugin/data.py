@@ -465,6 +465,8 @@ class CollectRequest(msgspec.Struct, frozen=True, kw_only=True):
     typed_keys: Sequence[Sequence[str]] = ()
     """Internal. The keys of the sinks that upsert by columns with one type each, so that `1` and `"1"` are one key.
     An empty key stands for that of the source."""
+    keeps_mixed_types: bool = False
+    """Internal. In every sink each value keeps its own type, as in MongoDB."""
     generation: int = 0
 
 

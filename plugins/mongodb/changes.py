@@ -187,7 +187,8 @@ class MongoChanges(ChangeSource[MongoChangesOptions]):
             position.origin = position.origin | self._server.replica_set
             self._log = position.log
             self._id_types = position.origin.setdefault("id_types", {})
-            self._stores_text_ids = context.changes.mirrors and context.accepts_columns
+            has_column_types = context.accepts_columns and not context.request.keeps_mixed_types
+            self._stores_text_ids = context.changes.mirrors and has_column_types
             self._decoder = EventDecoder(database, context, self.context)
             self._changes = context.changes
             await self._open_stream(self._log["token"])

@@ -254,6 +254,14 @@ async def test_mixed_ids_stop_their_table_only_if_two_have_one_text(task: Replic
     assert task.select_rows("SELECT _id, n FROM a ORDER BY n") == [("a", 2), ("1", 3)]
 
 
+async def test_ids_with_one_text_do_not_stop_a_mirror_in_mongodb(task: Replication) -> None:
+    task.source.a.insert_many([{"_id": 1}, {"_id": "1"}, {"_id": 2}])
+    await task.run_task(task.build_mongo_sink())
+    task.source.a.insert_one({"_id": "2"})
+    await task.run_task()
+    assert {row["_id"] for row in task.copy.a.find()} == {1, "1", 2, "2"}
+
+
 async def test_odd_names_do_not_stop_the_log(task: Replication, postgresql: str) -> None:
     rows, copy = task.source.rows, ScratchDatabase(postgresql)
     rows.insert_one({"_id": 0})

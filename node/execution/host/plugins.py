@@ -675,6 +675,7 @@ class JobPlugins:
                 for table, sink in itertools.compress(zip(self.info.spec.sink, sinks, strict=True), upserts)
                 if sink.typed and not sink.keeps_mixed_types
             ],
+            keeps_mixed_types=all(sink.keeps_mixed_types for sink in sinks),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position) -> CollectContext:
