@@ -9,7 +9,7 @@ import pytest
 
 from tests.node.commands.copy.conftest import read_error, read_result
 from tests.node.commands.copy.nightly_copies import build_transform, open_mongodb
-from tests.node.commands.copy.test_webhooks import hook
+from tests.node.commands.copy.webhook import hook
 from tests.plugins.databases import ScratchDatabase, query_sqlite
 
 __all__ = ["hook"]
