@@ -24,7 +24,7 @@ LONG_HOST = "".join(map(chr, range(0x4E00, 0x4E00 + 300)))
 @pytest.mark.parametrize(("name", "more"), [("once", {}), ("often", {"schedule": "every 2s"})])
 @pytest.mark.slow
 @pytest.mark.campaign
-async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
+async def test_a_pattern_that_backtracks_stops_its_task_until_it_is_corrected(
     node: RunningNode,
     owner: AsyncClient,
     monkeypatch: pytest.MonkeyPatch,
@@ -46,6 +46,9 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     async def is_paused() -> bool:
         return (await owner.get_task(name)).state == "paused"
 
+    async def has_failed() -> bool:
+        return (await owner.get_task(name)).state == "failed"
+
     async def has_succeeded() -> bool:
         return any(run.state == "succeeded" and run.records.written == 1 for run in await owner.list_runs(name))
 
@@ -54,6 +57,15 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     await configure_alerts(owner, {"wait": 0})
     (node.root / "greedy.log").write_text("a" * 99 + "!\n")
     await apply("(?P<word>(a+)+)")
+    if "schedule" not in more:  # no later run would crash a worker again, so it needs no quarantine
+        await wait_until(has_failed, "the task has failed", 180)
+        assert "hung or crashed its worker" in await command("show", name)
+        await apply("(?P<word>a+)!")
+        await command("task", "retry", name)
+        await wait_until(has_succeeded, "the corrected task has run", 120)
+        assert (await owner.get_task(name)).next_run_at is None
+        return
+
     await wait_until(is_paused, "the task is quarantined", 180)
     assert "collect task resume" in (await wait_for_alert(owner, "quarantined")).examples[0].text
     for words in (["show", name], ["why", name], ["list", "--name", name]):
@@ -63,9 +75,8 @@ async def test_a_pattern_that_backtracks_is_quarantined_until_it_is_resumed(
     assert await is_paused()
     await command("task", "resume", name)
     await wait_until(has_succeeded, "the corrected task has run", 120)
-    assert ((await owner.get_task(name)).next_run_at is not None) == ("schedule" in more)
-    if "schedule" in more:
-        await command("task", "cancel", name)
+    assert (await owner.get_task(name)).next_run_at is not None
+    await command("task", "cancel", name)
 
 
 @pytest.mark.parametrize(
