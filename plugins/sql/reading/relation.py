@@ -1,7 +1,7 @@
 """What a source reads: a table, a view or a query, and the columns that order its rows."""
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
 
     `unique`: each row has its own key. `unique_with_nulls`: that is so even if the key has NULLs.
     `primary_key`: the columns that are certain to identify a row, whatever orders the rows.
+    `declared_key`: the same, but it stays if a run finds NULLs in them, which SQLite allows.
     `keyless`: nothing orders the rows, and `order` is a digest of their values. `typed`: see `read_exactly`.
     `table`: None for a query. `has_user_rows`: see `TableSchema.user_rows`.
     """
@@ -33,6 +34,7 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
     unique_with_nulls: bool = False
     indexes: Sequence[TableIndex] = ()
     primary_key: tuple[str, ...] = ()
+    declared_key: tuple[str, ...] = ()
     keyless: bool = False
     typed: bool = False
     table: TableName | None = None
@@ -57,7 +59,12 @@ class Relation(msgspec.Struct, frozen=True, kw_only=True):
 
     def identify_by_values(self, db: Database) -> "Relation":
         """Return the relation with a digest in place of its key: of the primary key, or else of all values."""
-        return _with_digest(db, self, [self.columns[name] for name in self.primary_key or self.columns])
+        digest = db.reader.build_row_digest(self.columns.values())
+        if key := [self.columns[name] for name in self.declared_key]:
+            has_null = " OR ".join(f"{column.quoted} IS NULL" for column in key)  # such a key identifies no row
+            chosen = f"CASE WHEN {has_null} THEN {digest.select} ELSE {db.reader.build_row_digest(key).select} END"
+            digest = replace(digest, quoted=chosen, select=chosen)
+        return _with_digest(db, self, digest)
 
     def read_exactly(self, db: Database, probed: Schema, count_changed: ChangeCounter, *, typed: bool) -> "Relation":
         """Return the relation with the values of its `schema`. Positions stay as they are.
@@ -194,6 +201,7 @@ def build_relation(
         has_user_rows=bool(described.user_rows),
         primary_key=() if described.inherited and children else find_primary_key(described),
     )
+    relation = replace(relation, declared_key=relation.primary_key)
     relation = _with_key_columns(db, relation, [_get_key_column(db, relation, part) for part in key])
     if relation.keyless:
         return relation
@@ -242,11 +250,10 @@ def _suggest_name(name: str, known: Collection[str]) -> str:
 def _with_key_columns(db: Database, relation: Relation, key: Sequence[Column]) -> Relation:
     if key:
         return replace(relation, key=key, order=list(map(db.reader.build_sort_key, key)))
-    return _with_digest(db, relation, relation.columns.values())
+    return _with_digest(db, relation, db.reader.build_row_digest(relation.columns.values()))
 
 
-def _with_digest(db: Database, relation: Relation, columns: Iterable[Column]) -> Relation:
-    digest = db.reader.build_row_digest(columns)
+def _with_digest(db: Database, relation: Relation, digest: Column) -> Relation:
     order = replace(db.reader.build_sort_key(digest), expression=digest.select, nullable=False, untyped=False)
     return replace(relation, key=[digest], order=[order], keyless=True)
 

@@ -206,7 +206,7 @@ async def _plan_boundary(
         highest=bound.present,
         future_start=bound.find_future_start(last_state),
         late_start=late_start,
-        columns=hash_columns(list(relation.columns)) if relation.keyless and not relation.primary_key else "",
+        columns=hash_columns(list(relation.columns)) if relation.keyless and not relation.declared_key else "",
     )
     await find_boundary_rows(db, relation, request, rows, bound.max_time)
 

@@ -622,6 +622,19 @@ async def test_rows_at_the_cursor_return_only_once_without_an_overlap(task, monk
 
 
 @pytest.mark.parametrize("task", ["sqlite"], indirect=True)
+async def test_rows_with_null_in_their_primary_key_are_collected_once(task):
+    task.may_leave_group = True
+    task.run("CREATE TABLE t (id int, at int, a int, b int, PRIMARY KEY (a, b))", f"{INSERT} (1, 1, 1, 1)")
+    assert await task.collect() == [1]
+    task.run(f"{INSERT} (3, 2, 1, NULL), (4, 2, 2, 2)")
+    assert await task.collect() == [3, 4]
+    task.run(f"{INSERT} (2, 2, 1, NULL)")
+    assert await task.collect() == [2]
+    task.run("DELETE FROM t WHERE b IS NULL", f"{INSERT} (5, 3, 3, 3)")
+    assert (await task.collect(), task.alerts) == ([5], [])
+
+
+@pytest.mark.parametrize("task", ["sqlite"], indirect=True)
 async def test_rows_below_the_overlap_do_not_return_as_late_ones(task, monkeypatch):
     monkeypatch.setattr(overlap, "OVERLAP_ROWS", 3)
     task.run("CREATE TABLE t (id int PRIMARY KEY, at int)")
